@@ -14,8 +14,7 @@ import pytest
 
 import atoll.plugin
 from atoll.cli.main import COMMANDS, main
-from atoll.monitor.analysis.finding import FindingKind
-from atoll.protocol.problems import ProblemKind
+from atoll.monitor.analysis.finding import Alert
 from tests.support.paths import ROOT
 
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
@@ -155,5 +154,4 @@ def test_reference__lists_every_command() -> None:
 def test_the_guide_to_long_runs__explains_every_kind_of_alert() -> None:
     table = (ROOT / "docs/guide/long-runs.md").read_text().partition("| Kind |")[2]
     explained = {kind for cell in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for kind in cell.split("`")[1::2]}
-    notes = {"missed round", "left", "yield", "earlier", "early", "good"}  # These never raise an alert.
-    assert explained == {*FindingKind, *ProblemKind, "interrupted", "AtollSyncerDown"} - notes
+    assert explained == {*Alert, "AtollSyncerDown"}

@@ -55,7 +55,7 @@ def test_refused_sites_and_a_frozen_worker(start, start_atoll, tmp_path: Path, m
     try:
         wait_for_warning("shard 0 does not respond")
         wait_for(lambda: "frozen" in get(f"http://{metrics}/readyz"), "the probe fails")
-        assert 'atoll_problems{kind="shard"' in get(f"http://{metrics}/metrics")
+        assert 'atoll_problems{kind="syncer"' in get(f"http://{metrics}/metrics")
     finally:
         worker.resume()
     wait_for(lambda: get(f"http://{metrics}/readyz") == "ok\n", "the probe succeeds")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,13 +14,16 @@ import pytest
 from atoll.cli.run_end import close_run, closing_lines
 from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
 from atoll.monitor.analysis.diagnostics import summary_findings
+from atoll.monitor.analysis.problems import EVENT_ALERT_S
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
+from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.display.metrics import MetricsPages, RunCollector
 from atoll.monitor.view.run_view import RunView
-from atoll.protocol.messages import Announce
+from atoll.protocol.messages import WASTED, Announce
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.directory.terms import announce_standby, announce_takeover, read_standby
-from atoll.storage.tape.records import LeaseLine, NoticeLine, RefusalLine
+from atoll.storage.tape.records import LeaseLine, NoticeLine, ProblemsLine, RefusalLine
 from atoll.syncer.machine.events import SettingsRequested, ShardSilence, SiteLockedOut
 from atoll.syncer.serving.refusal_log import RECENT_MAX, RefusalLog
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -72,7 +76,7 @@ def test_a_planned_departure__is_a_problem_only_if_its_data_leaves(private: bool
     world = make_world(equal(2, private=private), **RECIPE)
     world.at(5 * S, lambda: world.agents["l1"].learner.terminate(yielding=yielding))
     view = view_at(world, 15)
-    assert problems(view) == ({"warning absent data l1"} if private else set())
+    assert problems(view) == ({"warning absent l1"} if private else set())
     assert (status(view).level == "good") != private
     assert len(final_problems(world)) == private
 
@@ -85,7 +89,7 @@ def test_a_shared_source__that_only_the_departed_site_has_read() -> None:
     lease = next(line for line in world.records(LeaseLine) if line.session.name == "l1")
     other_piece = lease.leases[0][0]._replace(source=2)
     view.feed(replace(lease, now_ns=view.last_ns, leases=((other_piece,),)))
-    assert problems(view) == {"warning absent data l1"}
+    assert problems(view) == {"warning absent l1"}
 
 
 @pytest.mark.parametrize(("newcomer", "left"), [("spot", set()), ("new@other", {"critical absent l1"})])
@@ -115,7 +119,7 @@ def test_a_far_batch__is_a_problem_from_the_start__through_a_restart__and_in_the
     world = make_world(equal(2, tokens=tokens), **RECIPE | {"tokens": 200 * tokens})
     world.at(4 * S, lambda: world.syncer.die(S))
     for at_s in (1, 5.01, 8):
-        assert "warning batch" in problems(view_at(world, at_s))
+        assert "warning recipe" in problems(view_at(world, at_s))
     world.run()
     view = fold(tape_of(world))
     summary = close_run(write_tape(tmp_path, tape_of(world)), view, is_paused=False)
@@ -127,7 +131,7 @@ def test_a_far_batch__is_a_problem_from_the_start__through_a_restart__and_in_the
 
 def test_the_remedy_for_a_large_batch__ends_the_problem() -> None:
     world = make_world(equal(2, tokens=2000), **RECIPE)
-    assert problems(view_at(world, 3)) == {"warning batch"}
+    assert problems(view_at(world, 3)) == {"warning recipe"}
     world.agents["l1"].learner.terminate(yielding=False)
     assert problems(view_at(world, 6)) == set()
 
@@ -138,7 +142,7 @@ def test_steps_that_change_nothing() -> None:
             return True, True, 0.0 if announce.c_tokens % 1000 else 1.0
 
     world = make_world([*equal(2), LearnerSpec(name="idle", tokens=1001)], Frozen, steps=80)
-    assert problems(view_at(world, 5)) == {"critical empty work idle"}
+    assert problems(view_at(world, 5)) == {"critical faulty idle"}
     assert ["idle adds nothing" in text for text in final_problems(world)] == [True]
 
 
@@ -149,16 +153,76 @@ def test_a_stuck_syncer__is_noticed_by_time__and_its_outage_stays_until_the_run_
     view = view_at(world, 21)
     view.alerts.problems = ()  # A syncer that is starved reports nothing.
     view.feed(NoticeLine(100 * S, ""))
-    assert problems(view) == {"critical no merges"}
+    assert problems(view) == {"critical syncer"}
     view.lifecycle.suspend(is_tape_closed=False)
-    assert problems(view) == {"critical interrupted"}
+    assert problems(view) == {"critical syncer"}
     view.lifecycle.suspend(is_tape_closed=True)
     assert problems(view) == set()
-    assert problems(view_at(world, 260)) == {"warning harm"}
+    view = view_at(world, 260)
+    assert problems(view) == {"warning other"}
+    view.feed(NoticeLine(view.last_ns + int(EVENT_ALERT_S) * S, ""))
+    assert "warning other" not in problems(view)
+    assert any("atoll set RUN steps=" in text for text in status(view).warnings)
     world.syncer.feed(SettingsRequested("extend", (("steps", 1200),)))
     view = view_at(world, 270)
     assert problems(view) == set()
     assert ["steps without merges" in finding.text for finding in summary_findings(view, "run")] == [True]
+
+
+def test_an_outage_of_a_small_share__raises_no_alert() -> None:
+    world = make_world(equal(2, step_ns=S), shards=2, steps=100_000)
+    world.at(20 * S, lambda: world.syncer.shards[0].die(256 * S))
+    view = view_at(world, 400)
+    assert any("steps without merges" in line.text for line in world.records(NoticeLine))
+    assert problems(view) == set()
+
+
+@pytest.mark.parametrize("private", [False, True])
+@pytest.mark.parametrize("gap", ["crash", "late join", "hang"])
+def test_missing_data__stays_in_the_summary__after_its_site_is_back(gap: str, private: bool) -> None:
+    joins_at_ns = 16 * S if gap == "late join" else 0
+    learners = [*equal(1, private=private), LearnerSpec(name="b", private=private, joins_at_ns=joins_at_ns)]
+    world = make_world(learners, expected=1 if joins_at_ns else 2)
+    if gap == "crash":
+        world.at(5 * S, lambda: world.crash("b", back_after_ns=15 * S))
+    elif gap == "hang":
+        world.at(5 * S, lambda: world.agents["b"].bulk.hold())
+        world.at(20 * S, lambda: world.agents["b"].bulk.release())
+    view = view_at(world, 28)
+    assert problems(view) == set(), "nothing is left to do"
+    assert any("the data of b was missing" in text for text in status(view).warnings) == private
+    shares = [int(share) for text in final_problems(world) for share in re.findall(r"missing for (\d+)%", text)]
+    assert shares == [pytest.approx(52, abs=8)] * private
+    assert ("the data of b was missing" in status(fold(tape_of(world))).headline) == private
+
+
+def test_the_console__warns_once_of_missing_data__and_keeps_it_in_its_progress_lines() -> None:
+    world = make_world(equal(2, private=True))
+    world.at(5 * S, lambda: world.agents["l1"].learner.terminate(yielding=False))
+    world.run()
+    console = ConsoleLines()
+    lines = [text for record in tape_of(world) for text in console.feed(record) if "data of l1" in text]
+    assert [text.startswith("warning") for text in lines[:2]] == [True, False]
+
+
+def test_a_notice_of_waste__ends_when_its_learner_leaves_for_good() -> None:
+    world = make_world(equal(2))
+    world.at(5 * S, lambda: world.agents["l1"].learner.terminate(yielding=False))
+    for at_s, expected in ((4, {"warning data"}), (10, set())):
+        view_at(world, at_s)
+        first, *lines = tape_of(world)
+        early = [line for line in lines if getattr(line, "now_ns", 0) < 2 * S]
+        notice = NoticeLine(2 * S, "l1 repeats l0; seed it", WASTED, ("l1", "l0"))
+        view = fold([first, *early, notice, *lines[len(early) :]])
+        assert problems(view) == expected
+        assert any("l1 repeats l0" in finding.text for finding in summary_findings(view, "run"))
+
+
+def test_a_problem_without_a_remedy__is_only_a_note() -> None:
+    view = view_at(make_world(equal(2)), 5)
+    view.feed(ProblemsLine(view.last_ns, (Problem("2% may repeat", "", kind=ProblemKind.FILES),)))
+    assert problems(view) == set()
+    assert [finding.text for finding in summary_findings(view, "run")] == ["earlier in the run: 2% may repeat"]
 
 
 def test_time_left__follows_the_pace_since_an_extension() -> None:
@@ -174,7 +238,7 @@ def test_a_frozen_shard__is_not_blamed_on_the_sites(tmp_path: Path) -> None:
     for agent in world.agents.values():
         agent.bulk.hold()
     world.syncer.feed(ShardSilence(1, is_silent=True))
-    assert problems(view_at(world, 30)) == {"critical shard"}
+    assert problems(view_at(world, 30)) == {"critical syncer"}
     pages = MetricsPages(write_tape(tmp_path, tape_of(world)))
     pages.ready = True
     assert pages.readiness().status.startswith("503")
@@ -196,16 +260,16 @@ def test_a_standby__is_missed_only_if_there_was_one(tmp_path: Path) -> None:
     announce_standby(tmp_path, is_waiting=True)
     assert read_problems() == set()
     os.utime(tmp_path / "terms" / "standby", (0, 0))
-    assert read_problems() == {"warning standby"}
+    assert read_problems() == {"warning syncer"}
     announce_takeover(tmp_path)
-    assert read_problems() == {"warning standby"}
+    assert read_problems() == {"warning syncer"}
 
 
 @pytest.mark.parametrize("name", ["late@far", ""])
 def test_a_refused_site__is_a_problem_through_a_restart__until_it_joins(name: str) -> None:
     world = make_world([*equal(2), LearnerSpec(name="late@far", joins_at_ns=12 * S)], expected=2)
     world.at(3 * S, lambda: world.syncer.die(S))
-    for at_s, expected in ((10, {f"critical refused site {name}".strip()}), (15, set())):
+    for at_s, expected in ((10, {f"critical refused {name}".strip()}), (15, set())):
         view_at(world, at_s)
         first, *lines = tape_of(world)
         assert problems(fold([first, RefusalLine(0, "far", name, "another model; use the run's"), *lines])) == expected

@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
 from atoll.launcher import evaluation
-from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.analysis.loss_problems import evaluation_rise
 from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length

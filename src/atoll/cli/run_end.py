@@ -12,6 +12,7 @@ from atoll.common.bucket import Location
 from atoll.common.units import count
 from atoll.launcher.local_run import EXIT_FAILED
 from atoll.monitor.analysis.diagnostics import summary_findings
+from atoll.monitor.analysis.finding import Finding, FindingKind
 from atoll.monitor.analysis.recipe_comparison import RecipeComparison
 from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.analysis.summary_file import write_summary
@@ -42,8 +43,12 @@ def close_run(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str,
 
 
 def _summary_of(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str, Any]:
-    problems = [{"kind": finding.kind.value, "text": finding.text} for finding in summary_findings(view, str(run_dir))]
+    problems = [{"kind": _kind_of(finding), "text": finding.text} for finding in summary_findings(view, str(run_dir))]
     return summarise(view, extra={"exit": "paused" if is_paused else "finished", "problems": problems})
+
+
+def _kind_of(finding: Finding) -> str:
+    return finding.kind.value if finding.kind is FindingKind.EARLIER else finding.alert.value
 
 
 def _whole_view(run_dir: Location) -> RunView:

@@ -29,7 +29,7 @@ from atoll.launcher.local_run import EXIT_OVER, LocalRun, OtherSites
 from atoll.launcher.preflight import check_run_dir, claim_run, where_to_listen
 from atoll.launcher.processes import Processes
 from atoll.launcher.tape_poller import TapePoller
-from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.analysis.loss_problems import evaluation_rise
 from atoll.monitor.display.trackers import check_tracker
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase

@@ -15,7 +15,7 @@ PROBLEMS_MAX = 16
 
 
 class ProblemKind(StrEnum):
-    """The subject of a problem, which is also its label in the metrics."""
+    """The subject of a problem, from which the monitor derives its alert."""
 
     OTHER = "other"
     SHARD = "shard"
@@ -50,13 +50,18 @@ class Problem:
     cause: str
     """A short clause for the status's headline, such as "part-13.parquet cannot be decoded, and is skipped"."""
     remedy: str
-    """The way out, such as "repair or remove the file"."""
+    """The way out, such as "repair or remove the file". It is empty if the cause is gone."""
     is_blocking: bool = False
     """Whether the run, or one of its sites, makes no progress until the problem is solved."""
     kind: ProblemKind = ProblemKind.OTHER
 
+    @property
+    def is_past(self) -> bool:
+        """Whether only its effect on the model is left."""
+        return not self.remedy
+
     def __str__(self) -> str:
-        return f"{self.cause}; {self.remedy}"
+        return self.cause if self.is_past else f"{self.cause}; {self.remedy}"
 
 
 @dataclass(frozen=True, slots=True)

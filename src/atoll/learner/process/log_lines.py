@@ -145,7 +145,8 @@ class ProblemLog:
         if isinstance(message, Welcome):
             self._logged_s = {}
         elif isinstance(message, Problems):
-            self._logged_s = {problem: self._logged_s.get(problem, -math.inf) for problem in message.problems}
+            current = [problem for problem in message.problems if not problem.is_past]
+            self._logged_s = {problem: self._logged_s.get(problem, -math.inf) for problem in current}
 
     def log_due(self, now_s: float) -> None:
         """Log the problems that are new, or due for a reminder. now_s: from time.monotonic()."""

@@ -6,15 +6,14 @@ from collections.abc import Iterator
 from enum import Enum, auto
 
 from atoll.common.units import duration
-from atoll.monitor.analysis.finding import Finding, FindingKind, Severity
+from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, earlier
+from atoll.monitor.view.data_gaps import UNMERGED_ROUNDS
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.protocol.reasons import GOOD_ENDS, PLANNED_ENDS, ReasonCode
 from atoll.protocol.sites import OWNER, site_of_name
 
-UNMERGED_ROUNDS = 3
-"""Rounds without a merge after which a ready learner no longer takes part."""
 EXPECTED_BACK_S = 24 * 3600.0
 """Time after which a site that has failed or was refused no longer needs attention. Learners retry for as long."""
 BREAK_S = 600.0
@@ -177,6 +176,21 @@ def _describe_absent_data(view: RunView, name: str) -> Finding:
     else:
         text = f"the data of {name} is not being learned, because no other learner has it; {_how_to_return(view, name)}"
     return Finding(FindingKind.ABSENT_DATA, text, Severity.WARNING, name)
+
+
+def find_data_gaps(view: RunView) -> Iterator[Finding]:
+    """Report the data that was missing for much of the run, although its learner has come back."""
+    gaps = view.data_gaps
+    slots = view.progress.closed_slot - (gaps.first_slot or 0)
+    for owner, missed_slots in gaps.missed_slots.most_common():
+        share = min(1.0, missed_slots / max(1, slots))
+        if share < HARMFUL_SHARE:
+            return
+        cause = f"the data of {owner} was missing for {share:.0%} of the run"
+        if view.phase is ObservedPhase.OVER:
+            yield Finding(FindingKind.ABSENT_DATA, f"{cause}, so the model may fit it less well", brief=cause)
+        else:
+            yield earlier(f"{cause} so far")
 
 
 def find_missing_work(view: RunView) -> Iterator[Finding]:

@@ -11,18 +11,20 @@ from dataclasses import replace
 
 from atoll.monitor.analysis import learner_problems, outages, problems
 from atoll.monitor.analysis.attendance import (
-    UNMERGED_ROUNDS,
     Attendance,
     attendance,
     find_absences,
     find_absent_data,
+    find_data_gaps,
     find_missing_work,
     unmerged_slots,
 )
 from atoll.monitor.analysis.bottlenecks import bottlenecks
 from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, list_names, rank_findings
+from atoll.monitor.analysis.loss_problems import evaluation_rise, find_spikes
 from atoll.monitor.analysis.recent import SlotWindow, window
 from atoll.monitor.analysis.recipe_comparison import find_far_batch
+from atoll.monitor.view.data_gaps import UNMERGED_ROUNDS
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.reasons import Reason, ReasonCode
 
@@ -33,11 +35,6 @@ STARVED_SHARE = 0.5
 MERGED_SHARE_MIN = 0.8
 DELAYED_SHARE_MAX = 0.1
 """Largest acceptable share of slots that wait for memory."""
-RISE_OF_BEST = 0.2
-"""The status warns if the held-out loss rises above its lowest value by more than this share."""
-NOISE_SHARE = 0.05
-NOISE_MAX = 0.05
-NOISE_RESULTS = 10
 
 
 def findings(view: RunView) -> list[Finding]:
@@ -59,6 +56,11 @@ def summary_findings(view: RunView, run: str) -> list[Finding]:
     )
 
 
+def console_findings(view: RunView) -> list[Finding]:
+    """Return the current problems that only the monitor detects. The syncer logs all others itself."""
+    return [finding for finding in _find_unlogged_problems(view, "RUN") if finding.severity > Severity.NOTE]
+
+
 def advice(view: RunView) -> list[Finding]:
     """Return the current findings, or one that says that there is no problem."""
     found = findings(view)
@@ -72,27 +74,6 @@ def advice(view: RunView) -> list[Finding]:
             Finding(FindingKind.ALL_GOOD, "no problem found with learners, links or the syncer", Severity.NOTE)
         )
     return found
-
-
-def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
-    """Return a warning if the newest evaluation is clearly above the lowest since the last rollback."""
-    results = view.evaluations.since_last_rollback()
-    if not results:
-        return None
-    newest = results[-1]
-    best = min(reversed(results), key=lambda result: result.loss)
-    # If the best loss is near zero, any fluctuation is a large relative rise. So a rise must also exceed the noise.
-    # The noise is estimated from the largest recent result, and capped in case that result is an outlier.
-    largest = max(abs(result.loss) for result in results[-NOISE_RESULTS:])
-    noise = min(NOISE_SHARE * largest, NOISE_MAX)
-    if newest.loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), noise):
-        return None
-    pause = "pause the run and " if view.phase.has_syncer else ""
-    return (
-        f"the evaluation rose from {best} to {newest}; to return to the best "
-        f"stored model, {pause}use `atoll rollback {run} --to best`; if the earlier result is wrong, use "
-        f"`atoll eval {run} --reset`"
-    )
 
 
 def explain_unmerged(view: RunView, names: Collection[str]) -> str:
@@ -117,9 +98,9 @@ def _find_model_problems(view: RunView, run: str) -> Iterator[Finding]:
     if view.evaluations.fault is not None:
         yield Finding(FindingKind.EVALUATION, str(view.evaluations.fault.as_problem()))
     yield from problems.find_refused_sites(view)
-    yield from find_absent_data(view)
-    limits = list(_find_bottlenecks(view))
-    yield from limits
+    derived = list(_find_unlogged_problems(view, run))
+    yield from derived
+    yield from find_data_gaps(view)
     yield from learner_problems.find_faulty_work(view)
     rise = evaluation_rise(view, run)
     if rise is not None:
@@ -127,8 +108,15 @@ def _find_model_problems(view: RunView, run: str) -> Iterator[Finding]:
     yield from problems.find_lasting_notices(view)
     yield from learner_problems.find_mismatches(view)
     yield from find_far_batch(view)
-    limited_names = {limit.learner for limit in limits}
+    limited_names = {finding.learner for finding in derived if finding.kind is FindingKind.BOTTLENECK}
     yield from (finding for finding in find_missing_work(view) if finding.learner not in limited_names)
+
+
+def _find_unlogged_problems(view: RunView, run: str) -> Iterator[Finding]:
+    yield from find_spikes(view, run)
+    yield from find_absent_data(view)
+    yield from learner_problems.find_empty_work(view)
+    yield from _find_bottlenecks(view)
 
 
 def _find_outages(view: RunView) -> list[Finding]:

@@ -11,6 +11,8 @@ from atoll.protocol.problems import ProblemKind
 
 LISTED_MAX = 3
 """Number of findings of one kind, or of names, that are listed individually."""
+HARMFUL_SHARE = 0.1
+"""Share of the run for which a site's data or work must have been missing to stay in the summary."""
 
 
 class Severity(IntEnum):
@@ -28,6 +30,7 @@ class FindingKind(StrEnum):
     """The subject of a finding that the monitor derives. The syncer's own problems have a `ProblemKind`."""
 
     EVALUATION = "evaluation"
+    SPIKE = "spike"
     OVERDUE_CHECKPOINT = "checkpoint"
     SILENT_TAPE = "silent"
     NO_MERGES = "no merges"
@@ -54,6 +57,45 @@ class FindingKind(StrEnum):
     ALL_GOOD = "good"
 
 
+class Alert(StrEnum):
+    """The label of a finding in the metrics and the summary. Findings with the same kind of remedy share one."""
+
+    SYNCER = "syncer"
+    ABSENT = "absent"
+    REFUSED = "refused"
+    SLOW = "slow"
+    DATA = "data"
+    RECIPE = "recipe"
+    FAULTY = "faulty"
+    LOSS = "loss"
+    OTHER = "other"
+
+
+KINDS_BY_ALERT: dict[Alert, tuple[FindingKind | ProblemKind, ...]] = {
+    Alert.SYNCER: (
+        FindingKind.NO_MERGES,
+        FindingKind.SILENT_TAPE,
+        FindingKind.OVERDUE_CHECKPOINT,
+        FindingKind.MEMORY,
+        FindingKind.LOST_STANDBY,
+        ProblemKind.SHARD,
+    ),
+    Alert.ABSENT: (FindingKind.ABSENT, FindingKind.ABSENT_DATA),
+    Alert.REFUSED: (FindingKind.REFUSED_SITE, ProblemKind.TICKET),
+    Alert.SLOW: (FindingKind.BOTTLENECK, FindingKind.UNMERGED, FindingKind.STARVED_FRAGMENT, ProblemKind.SITE_NETWORK),
+    Alert.DATA: (FindingKind.WASTED, ProblemKind.FILES, ProblemKind.OTHER_DATA, ProblemKind.REPEATS),
+    Alert.RECIPE: (
+        FindingKind.WRONG_PACE,
+        FindingKind.OTHER_UNITS,
+        ProblemKind.BATCH,
+        ProblemKind.LEARNING_RATE,
+        ProblemKind.OPTIMIZER,
+    ),
+    Alert.FAULTY: (FindingKind.DISAGREEMENT, FindingKind.REFUSED, FindingKind.EMPTY_WORK, ProblemKind.SKIPPED_STEPS),
+    Alert.LOSS: (FindingKind.SPIKE, FindingKind.EVALUATION),
+}
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """One problem with its remedy."""
@@ -69,6 +111,15 @@ class Finding:
     is_blocking: bool = False
     """Whether it explains why the run waits."""
 
+    @property
+    def alert(self) -> Alert:
+        return next((alert for alert, kinds in KINDS_BY_ALERT.items() if self.kind in kinds), Alert.OTHER)
+
+
+def earlier(cause: str) -> Finding:
+    """Return the note about a problem that needs no action any longer, but has affected the model."""
+    return Finding(FindingKind.EARLIER, f"earlier in the run: {cause}", Severity.NOTE)
+
 
 def rank_findings(found: Iterable[Finding]) -> list[Finding]:
     """Return the findings, worst first. Beyond LISTED_MAX of a derived kind, one finding stands for the rest."""
@@ -78,7 +129,7 @@ def rank_findings(found: Iterable[Finding]) -> list[Finding]:
     listed = []
     for kind, group in by_kind.items():
         omitted = group[LISTED_MAX:]
-        if omitted and isinstance(kind, FindingKind):
+        if omitted and isinstance(kind, FindingKind) and kind is not FindingKind.EARLIER:
             listed += group[:LISTED_MAX]
             listed.append(Finding(kind, f"{len(omitted)} more: see the dashboard", omitted[0].severity))
         else:

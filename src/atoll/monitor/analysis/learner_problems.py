@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from atoll.method.token_units import SIMILAR_FACTOR, stride_of, units_problem
-from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, list_names
+from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
+from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, earlier, list_names
 from atoll.monitor.analysis.recent import WINDOW_ROUNDS
 from atoll.monitor.analysis.summary import mean_over_fragments
 from atoll.monitor.view.run_view import RunView
@@ -23,24 +24,21 @@ EMPTY_ROUNDS = 2
 
 
 def find_faulty_work(view: RunView) -> Iterator[Finding]:
-    """Report learners whose work is empty, disagrees or is refused."""
-    yield from _find_empty_work(view)
+    """Report learners whose work disagrees or is refused."""
     yield from _find_disagreements(view)
     yield from _find_refusals(view)
 
 
 def find_mismatches(view: RunView) -> Iterator[Finding]:
     """Report learners whose kind of data or batch does not fit the run."""
-    for text in describe_other_data(view):
-        yield Finding(FindingKind.REFUSED_SITE, text)
-    for text in describe_other_units(view):
-        yield Finding(FindingKind.OTHER_UNITS, text, brief="their token counts are far apart")
+    yield from _find_other_data(view)
+    yield from _find_other_units(view)
     for text in describe_wrong_pace(view):
         yield Finding(FindingKind.WRONG_PACE, text, brief="the run's batch does not fit the strongest one")
 
 
-def _find_empty_work(view: RunView) -> Iterator[Finding]:
-    """Report learners that count steps, although their parameters do not change."""
+def find_empty_work(view: RunView) -> Iterator[Finding]:
+    """Report learners that count steps, although their parameters do not change, or did not for a long time."""
     for name, session in view.newest_sessions().items():
         is_relevant = session.state.is_online or view.lifecycle.drain_ns is not None
         if is_relevant and session.outcomes.empty_in_a_row > EMPTY_ROUNDS * view.fragments:
@@ -49,6 +47,11 @@ def _find_empty_work(view: RunView) -> Iterator[Finding]:
                 "optimizer, and pass skipped=True for steps that it skips"
             )
             yield Finding(FindingKind.EMPTY_WORK, text, Severity.CRITICAL, name)
+            continue
+        empty_count = view.merges.empty_by_learner[name]
+        share = empty_count / max(1, view.merges.contributions_by_learner[name])
+        if empty_count > EMPTY_ROUNDS * view.fragments and share >= HARMFUL_SHARE:
+            yield earlier(f"{share:.0%} of the merged work of {name} did not change the model")
 
 
 def _find_refusals(view: RunView) -> Iterator[Finding]:
@@ -75,11 +78,13 @@ def _find_refusals(view: RunView) -> Iterator[Finding]:
         )
 
 
-def describe_other_data(view: RunView) -> Iterator[str]:
+def _find_other_data(view: RunView) -> Iterator[Finding]:
     """Report learners that were refused because of their data, and have not come back."""
     for name, spans in sorted(view.history.spans.items()):
         if spans[-1].reason.code in (ReasonCode.OTHER_DATA, ReasonCode.OTHER_UNIT, ReasonCode.SAME_BATCHES):
-            yield f"{name} was {spans[-1].reason.with_remedy()}"
+            is_long_ago = view.phase.has_syncer and view.age_s(spans[-1].start_ns) > EXPECTED_BACK_S
+            severity = Severity.NOTE if is_long_ago else Severity.WARNING
+            yield Finding(FindingKind.REFUSED_SITE, f"{name} was {spans[-1].reason.with_remedy()}", severity)
 
 
 def describe_missed_rounds(view: RunView) -> Iterator[str]:
@@ -91,13 +96,17 @@ def describe_missed_rounds(view: RunView) -> Iterator[str]:
         yield f"none of {name}'s work was merged for {rounds}, because {why}"
 
 
-def describe_other_units(view: RunView) -> Iterator[str]:
+def _find_other_units(view: RunView) -> Iterator[Finding]:
     """Report learners whose tokens per step are so far from the run's batch that they may count another unit."""
     newest_sessions = {name: session for (name, _), session in sorted(view.sessions.items()) if session.steps}
     for name, session in newest_sessions.items():
         problem = units_problem(name, session.tokens_per_step, view.batch_tokens)
-        if problem:
-            yield problem
+        if not problem:
+            continue
+        if session.state.is_online or view.lifecycle.drain_ns is not None:
+            yield Finding(FindingKind.OTHER_UNITS, problem, brief="their token counts are far apart")
+        else:
+            yield earlier(problem.partition("; ")[0])
 
 
 def describe_wrong_pace(view: RunView) -> Iterator[str]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
-from atoll.monitor.analysis.finding import Finding, FindingKind, Severity
+from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, earlier
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.problems import ProblemKind
 from atoll.protocol.sites import OWNER
 from atoll.storage.tape.records import RefusalLine
+
+EVENT_ALERT_S = 3600.0
+"""Time for which a past event is an alert. The summary keeps it for good."""
 
 
 def find_waits(view: RunView) -> Iterator[Finding]:
@@ -26,6 +29,10 @@ def find_published_problems(view: RunView) -> Iterator[Finding]:
     for problem in view.alerts.problems:
         if problem.is_blocking or (is_over and problem.kind is ProblemKind.TICKET):
             continue
+        is_accepted = problem.kind is ProblemKind.UNUSED_CHECKPOINT and _is_old(view, view.alerts.unused_since_ns)
+        if problem.is_past or is_accepted:
+            yield earlier(problem.cause)
+            continue
         severity = Severity.CRITICAL if problem.kind is ProblemKind.SKIPPED_STEPS else Severity.WARNING
         yield Finding(problem.kind, problem.cause if is_over else str(problem), severity)
 
@@ -34,10 +41,18 @@ def find_lasting_notices(view: RunView) -> Iterator[Finding]:
     """Report the notices that still apply, and the harmful problems that have ended."""
     for text in view.alerts.wasted:
         yield Finding(FindingKind.WASTED, text, brief="some work is wasted")
-    for text in view.alerts.harms:
-        yield Finding(FindingKind.HARM, text, brief="the model may be worse than planned")
+    for text, at_ns in view.alerts.harms.items():
+        if _is_old(view, at_ns):
+            yield earlier(text)
+        else:
+            yield Finding(FindingKind.HARM, text, brief="the model may be worse than planned")
     for cause in reversed(view.alerts.earlier.values()):
-        yield Finding(FindingKind.EARLIER, f"earlier in the run: {cause}", Severity.NOTE)
+        yield earlier(cause)
+
+
+def _is_old(view: RunView, at_ns: int) -> bool:
+    """Return whether the owner has had time to answer an event of a run that goes on."""
+    return view.phase is not ObservedPhase.OVER and view.age_s(at_ns) > EVENT_ALERT_S
 
 
 def find_refused_sites(view: RunView) -> Iterator[Finding]:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from atoll.common.units import count, duration
+from atoll.monitor.analysis.diagnostics import console_findings
+from atoll.monitor.analysis.finding import Finding
 from atoll.monitor.analysis.status import remaining_s
 from atoll.monitor.analysis.summary import mean_over_fragments
 from atoll.monitor.view.run_view import RunView
@@ -55,6 +57,8 @@ class ConsoleLines:
         """Participation in each slot since the last progress line."""
         self._joined_names: set[str] = set()
         self._was_fleet_empty = False
+        self._alerts: list[Finding] = []
+        """The problems that only the monitor detects, as of the newest round."""
 
     def feed(self, record: Record) -> list[str]:
         """Process one tape line and return the lines to print."""
@@ -65,6 +69,8 @@ class ConsoleLines:
         lines = self._describe(record)
         if self.view.participation.settled_slots != settled_before:
             self._participation.append(self.view.participation.newest_share)
+            if self.view.participation.settled_slots % self.view.fragments == 0:
+                lines += self._describe_new_alerts()
             if self._is_progress_due(record.now_ns):
                 lines.append(self._describe_progress(record.now_ns))
                 self._participation = []
@@ -161,6 +167,11 @@ class ConsoleLines:
             f"({line.reason})"
         ]
 
+    def _describe_new_alerts(self) -> list[str]:
+        shown = {(alert.kind, alert.learner) for alert in self._alerts}
+        self._alerts = console_findings(self.view)
+        return [f"warning: {alert.text}" for alert in self._alerts if (alert.kind, alert.learner) not in shown]
+
     # ------------------------------------------------------------ progress
 
     def _set_mark(self, now_ns: int) -> None:
@@ -184,9 +195,9 @@ class ConsoleLines:
         left_s = remaining_s(view)
         if view.progress.share < 1 and left_s is not None:
             parts.append(f"{duration(left_s)} left")
-        if view.alerts.problems:
-            parts.append(view.alerts.problems[0].cause)
-        return " | ".join(parts)
+        causes = [problem.cause for problem in view.alerts.problems if not problem.is_past]
+        causes += [alert.brief or alert.text.partition("; ")[0] for alert in self._alerts]
+        return " | ".join([*parts, *causes[:1]])
 
     def _describe_work(self, now_ns: int) -> list[str]:
         """Return the loss and the speed since the last progress line, as far as they are known."""

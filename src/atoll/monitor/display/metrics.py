@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from atoll.common.bucket import Location
 from atoll.errors import RunError
 from atoll.monitor.analysis.diagnostics import findings
-from atoll.monitor.analysis.finding import Severity
+from atoll.monitor.analysis.finding import Alert, Severity
 from atoll.monitor.analysis.status import RunStatus, status
 from atoll.monitor.analysis.summary import seconds_between
 from atoll.monitor.display.web import Response, Route
@@ -50,9 +50,9 @@ def _problems_metric(view: RunView) -> Metric:
     """Count the findings that color the headline. A run that is paused or over needs nobody's attention."""
     found = findings(view) if view.phase.has_syncer else []
     problems = [finding for finding in found if finding.severity > Severity.NOTE]
-    counts = Counter((problem.severity.name.lower(), problem.kind.value, problem.learner) for problem in problems)
+    counts = Counter((problem.severity.name.lower(), problem.alert.value, problem.learner) for problem in problems)
     if view.phase is ObservedPhase.INTERRUPTED:  # A standby serves these metrics, and has not taken over.
-        counts["critical", "interrupted", ""] = 1
+        counts["critical", Alert.SYNCER.value, ""] = 1
     text = "Lasting problems, which atoll status explains"
     metric = GaugeMetricFamily("atoll_problems", text, labels=["severity", "kind", "learner"])
     for labels, count in counts.items():

@@ -33,9 +33,11 @@ class Alerts:
     store_problem: Problem | None = None
     """A failure of the store. It cannot be on the tape, so only the syncer's own view has it."""
     wasted: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """Maps each notice about wasted work to the learners that it concerns. Restarting one of them clears it."""
-    harms: list[str] = field(default_factory=list)
-    """Notices about events that have made the model worse. Extending the run or rolling it back clears them."""
+    """Maps each notice about wasted work to the learners that it concerns. It ends when one of them does."""
+    harms: dict[str, int] = field(default_factory=dict)
+    """The time of each event that has made the model worse. Extending the run or rolling it back clears them."""
+    unused_since_ns: int = 0
+    """Time at which the syncer has reported a checkpoint that the run does not use."""
     refusals: dict[str, RefusalLine] = field(default_factory=dict)
     """The newest refusal of each learner that has not joined since, by its name or else by @SITE."""
     earlier: dict[str, str] = field(default_factory=dict)
@@ -59,6 +61,8 @@ class Alerts:
                 self.add_earlier(previous.kind.value, previous.cause)
         for problem in problems:
             self.earlier.pop(problem.kind.value, None)
+            if problem.kind is ProblemKind.UNUSED_CHECKPOINT and not self.unused_since_ns:
+                self.unused_since_ns = now_ns
         self.problems = problems
 
     def on_resumed(self, now_ns: int) -> None:
@@ -69,8 +73,7 @@ class Alerts:
         if line.about == WASTED:
             _add_bounded(self.wasted, line.text, line.learners)
         elif line.about == HARM and line.text not in self.harms:
-            self.harms.append(line.text)
-            del self.harms[:-ENTRIES_MAX]
+            _add_bounded(self.harms, line.text, line.now_ns)
         elif line.about == LOCAL_STATE:
             _, _, self.local_state = line.text.partition(": ")  # The text begins with the learner's name.
         self.earlier.pop(line.text, None)
@@ -80,6 +83,9 @@ class Alerts:
 
     def on_grant(self, name: str) -> None:
         self.refusals.pop(name, None)
+        self.end_waste_of(name)
+
+    def end_waste_of(self, name: str) -> None:
         for text in [text for text, names in self.wasted.items() if name in names]:
             del self.wasted[text]
             self._end_notice(text)
@@ -99,7 +105,7 @@ class Alerts:
     def clear_harms(self) -> None:
         for text in self.harms:
             self._end_notice(text)
-        self.harms = []
+        self.harms = {}
 
     def add_earlier(self, subject: str, cause: str) -> None:
         _add_bounded(self.earlier, subject, cause)

@@ -9,7 +9,15 @@ from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.directory.operator_requests import PauseCause
-from atoll.storage.tape.records import CheckpointLine, PhaseLine, QuorumLine, ReopenedLine, SeedLine, StageLine
+from atoll.storage.tape.records import (
+    CheckpointKind,
+    CheckpointLine,
+    PhaseLine,
+    QuorumLine,
+    ReopenedLine,
+    SeedLine,
+    StageLine,
+)
 
 
 class CheckpointTime(NamedTuple):
@@ -38,6 +46,8 @@ class LifecycleView:
     drain_ns: int | None = None
     """Time at which the last regular slot closed."""
     checkpoint: CheckpointTime | None = None
+    checkpoint_slots: dict[str, int] = field(default_factory=dict)
+    """The slot of each stored checkpoint from which the present model descends, by name."""
     syncer_restarts: int = 0
 
     @property
@@ -66,6 +76,10 @@ class LifecycleView:
     def on_checkpoint(self, line: CheckpointLine | SeedLine) -> None:
         if line.checkpoint is not None:
             self.checkpoint = CheckpointTime(line.checkpoint.now_ns, line.checkpoint.slot, line.wait_ns)
+            self.checkpoint_slots[line.checkpoint.name] = line.checkpoint.slot
+        if isinstance(line, CheckpointLine):
+            for name in line.removed:
+                self.checkpoint_slots.pop(name, None)
 
     def on_phase(self, line: PhaseLine) -> None:
         self._enter(ObservedPhase(line.phase))
@@ -81,6 +95,8 @@ class LifecycleView:
         self.drain_ns = None
         wait_ns = 0 if self.checkpoint is None else self.checkpoint.wait_ns
         self.checkpoint = CheckpointTime(line.now_ns, line.slot, wait_ns)
+        ancestors = [checkpoint for checkpoint in line.checkpoints if checkpoint.kind == CheckpointKind.TIMED]
+        self.checkpoint_slots = {checkpoint.name: checkpoint.slot for checkpoint in ancestors}
 
     def _enter(self, phase: ObservedPhase) -> None:
         self.tape_phase = phase

@@ -14,15 +14,18 @@ import msgspec
 
 from atoll.common.units import format_quantity
 from atoll.monitor.view.alerts import Alerts
+from atoll.monitor.view.data_gaps import DataGaps, LastMerge
 from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.history import History
 from atoll.monitor.view.lifecycle import LifecycleView, ProgressView
 from atoll.monitor.view.sessions import SessionOutcomes, SessionView
+from atoll.monitor.view.spikes import LossSpikes
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.monitor.view.totals import MergeTotals, ParticipationTotals, WorkTotals
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import SessionId
 from atoll.protocol.plan import NO_PLAN, Plan, describe_plan
+from atoll.protocol.reasons import GOOD_ENDS
 from atoll.storage.directory.terms import StandbyState
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
@@ -41,6 +44,7 @@ from atoll.storage.tape.records import (
     PlannedEndLine,
     ProblemsLine,
     QuorumLine,
+    ReadLine,
     Record,
     RecoveredLine,
     RefusalLine,
@@ -102,6 +106,8 @@ class RunView:
     merges: MergeTotals = field(default_factory=MergeTotals)
     participation: ParticipationTotals = field(default_factory=ParticipationTotals)
     alerts: Alerts = field(default_factory=Alerts)
+    spikes: LossSpikes = field(default_factory=LossSpikes)
+    data_gaps: DataGaps = field(default_factory=DataGaps)
     evaluations: EvaluationView = field(default_factory=EvaluationView)
     history: History = field(default_factory=History)
 
@@ -250,6 +256,8 @@ class RunView:
         self.progress.on_reopened(line)
         self.merges.on_reopened(line)
         self.evaluations.on_reopened(line)
+        if line.checkpoint is not None:
+            self.spikes.on_rollback(line.checkpoint)
         self.alerts.clear_harms()
 
     def _on_stage(self, line: StageLine) -> None:
@@ -297,6 +305,9 @@ class RunView:
             is_fleet_complete = len(self.ready_names()) + 1 >= self.expected_learners
             self.alerts.on_first_report(line.session.name, is_fleet_complete=is_fleet_complete)
         session.state = state
+        if state is ObservedState.ENDED and line.reason.code not in GOOD_ENDS:
+            self.alerts.end_waste_of(line.session.name)
+        self.spikes.on_state(line.session.name, state)
         self.history.on_member(line)
 
     def _on_planned_end(self, line: PlannedEndLine) -> None:
@@ -304,8 +315,14 @@ class RunView:
             self.sessions[line.session].is_end_confirmed = True
 
     def _on_lease(self, line: LeaseLine) -> None:
-        for source in {piece.source for lease in line.leases for piece in lease}:
-            self._session(line.session).add_source(source)
+        session = self._session(line.session)
+        for source in {piece.source for lease in line.leases for piece in lease} - session.sources:
+            session.add_source(source)
+            self.spikes.forget_losses(line.session.name)
+
+    def _on_read(self, line: ReadLine) -> None:
+        if line.returned:  # The script may have switched to other data.
+            self.spikes.forget_losses(line.session.name)
 
     def _on_report(self, line: ReportLine) -> None:
         session = self._session(line.session)
@@ -333,6 +350,8 @@ class RunView:
         # A script that passes no loss reports 0. The loss of an excluded learner would make a good run look diverged.
         if line.loss_sum and name not in self.fleet.excluded:
             self.work.add_loss(new_tokens, new_loss_sum)
+            if new_tokens > 0 and isinstance(line, ReportLine):
+                self.spikes.add_loss(name, new_loss_sum / new_tokens, line.now_ns, self.progress.closed_slot)
         session.steps = line.steps
         session.tokens = line.tokens
         session.loss_sum = line.loss_sum
@@ -373,6 +392,9 @@ class RunView:
             outcomes = self._session(contribution.id.session).outcomes
             outcomes.add_merged(line.slot, line.fragment, contribution.c_tokens)
             outcomes.empty_in_a_row = 0 if contribution.norm else outcomes.empty_in_a_row + 1
+            if is_regular:
+                merge = LastMerge(line.slot, contribution.id.session)
+                self.data_gaps.add_merge(merge, self.sessions, self.fragments, is_private=self.fleet.private)
         was_counted = self.participation.on_slot(line, is_regular=is_regular)
         if self.live and was_counted and self.participation.settled_slots % LIVE_SLOTS == 0:
             self._forget_old_entries()
@@ -415,6 +437,7 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     RefusalLine: lambda view, line: view.alerts.on_refusal(line),
     PlannedEndLine: RunView._on_planned_end,
     LeaseLine: RunView._on_lease,
+    ReadLine: RunView._on_read,
     ReportLine: RunView._on_report,
     SessionEndLine: RunView._on_session_end,
     SimilarityLine: RunView._on_similarity,

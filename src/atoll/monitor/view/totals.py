@@ -76,6 +76,8 @@ class MergeTotals:
     weight_by_learner: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """Each learner's share of the weight, summed over all merges."""
     contributions_by_learner: Counter[str] = field(default_factory=Counter)
+    empty_by_learner: Counter[str] = field(default_factory=Counter)
+    """Those contributions that changed no parameter."""
     steps_by_learner: Counter[str] = field(default_factory=Counter)
     """Steps in each learner's merged contributions."""
     missed_by_learner: Counter[str] = field(default_factory=Counter)
@@ -95,6 +97,8 @@ class MergeTotals:
             name = contribution.id.session.name
             self.weight_by_learner[name] += line.scale * contribution.weight / total_weight
             self.contributions_by_learner[name] += 1
+            if not contribution.norm:
+                self.empty_by_learner[name] += 1
             self.steps_by_learner[name] += contribution.c_steps
             self.fragment_tokens += contribution.c_tokens
 

@@ -95,16 +95,18 @@ def early_repeats(held: Mapping[OwnFiles, Sequence[Piece]]) -> Problem | None:
     )
 
 
-def unleased_repeats(name: str, request: DataRequest) -> Problem | None:
-    """Describe a learner that has read many random samples, because it had no lease."""
+def unleased_repeats(name: str, request: DataRequest, earlier_samples: int) -> Problem | None:
+    """Describe a learner that has read many samples without a lease. It had `earlier_samples` at its last request."""
     share = request.unleased_samples / max(1, request.samples)
     if request.unleased_samples < UNLEASED_SAMPLES_MIN or share < UNLEASED_SHARE_MIN:
         return None
-    return Problem(
+    cause = (
         f"about {_rough_percent(share)} of the samples of learner {name} may repeat, because it read random ones "
-        "while it had no lease",
-        "if this share does not fall, check its link to the syncer, and that all sites have the same files",
+        "while it had no lease"
     )
+    if request.unleased_samples == earlier_samples:
+        return Problem(cause, remedy="")
+    return Problem(cause, "if this lasts, check its link to the syncer, and that all sites have the same files")
 
 
 def _rough_percent(share: float) -> str:

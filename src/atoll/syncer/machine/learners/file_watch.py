@@ -36,7 +36,9 @@ class FileWatch:
 
     def review(self, member: Member, request: DataRequest) -> bool:
         """Update the problems after a learner's request. Return whether that learner must wait."""
-        self._unleased[member.session.name] = unleased_repeats(member.session.name, request)
+        earlier_samples = member.data.unleased_samples
+        member.data.unleased_samples = request.unleased_samples
+        self._unleased[member.session.name] = unleased_repeats(member.session.name, request, earlier_samples)
         self._unleased = {name: problem for name, problem in self._unleased.items() if self._roster.by_name(name)}
         problems: dict[str, Problem | None] = {}
         own_problems = []

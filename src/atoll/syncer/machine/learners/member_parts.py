@@ -187,6 +187,8 @@ class MemberData:
     """A value that is equal for learners that read the same shared data; None while unknown."""
     may_be_skewed: bool = False
     """Whether the learner's batches may not be a fair sample of the data, as with unshuffled rows."""
+    unleased_samples: int = 0
+    """Samples that it had read without a lease at its newest request."""
 
     @property
     def dataset(self) -> DataSet | None:

@@ -25,6 +25,8 @@ UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
 COSTLY_ROUNDS = 10
 """Length of the shortest outage that is reported. Steps without merges lower the loss far less than others do."""
+HARMFUL_OUTAGE_SHARE = 0.01
+"""Share of the run from which an outage is an alert."""
 
 
 class RunProgress:
@@ -228,9 +230,13 @@ class RunProgress:
             extended_length = sum(length) * (1 + lost_share)  # Only one field of a length is not 0.
             rounded_length = round(extended_length, 2) if length.epochs else round(extended_length)
             remedy += f" with `atoll set RUN {length.unit}={rounded_length}`"
+        event = f"the learners made {steps:,} steps without merges"
+        if 0 < lost_share < HARMFUL_OUTAGE_SHARE:
+            self._ctx.notice(f"{event}, which is {lost_share:.2%} of the run")
+            return
         self._ctx.report_harm(
-            f"the learners made {steps:,} steps without merges. These count toward the run's length, but improve the "
-            f"model much less than merged steps; to make up for them, {remedy}"
+            f"{event}. These count toward the run's length, but improve the model much less than merged steps; to make "
+            f"up for them, {remedy}"
         )
 
     def _spend_budget(self, step_ns: int) -> None:

@@ -1,0 +1,68 @@
+"""Reports spikes of the training loss, and a rising held-out loss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
+from atoll.monitor.analysis.finding import Finding, FindingKind, earlier
+from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.spikes import Spike
+
+RISE_OF_BEST = 0.2
+"""The status warns if the held-out loss rises above its lowest value by more than this share."""
+NOISE_SHARE = 0.05
+NOISE_MAX = 0.05
+NOISE_RESULTS = 10
+
+
+def find_spikes(view: RunView, run: str) -> Iterator[Finding]:
+    """Report the spikes of the training loss, newest first."""
+    for spike in reversed(view.spikes.spikes):
+        cause = (
+            f"the training loss of {spike.learner} spiked from {spike.usual_loss:.3g} to {spike.peak_loss:.3g} after "
+            f"slot {spike.calm_slot}"
+        )
+        if spike.is_over:
+            yield earlier(f"{cause}, and recovered")
+        elif view.phase.has_syncer and view.age_s(spike.start_ns) > EXPECTED_BACK_S:
+            yield earlier(f"{cause}, and stayed high")
+        else:
+            text = f"{cause}; {_spike_remedy(view, spike, run)}"
+            yield Finding(FindingKind.SPIKE, text, learner=spike.learner, brief="the training loss has spiked")
+
+
+def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
+    # A merge shows in the loss up to a round later, so the checkpoint must be that much older.
+    newest_slot = max(0, spike.calm_slot - view.fragments)
+    slots = [slot for slot in view.lifecycle.checkpoint_slots.values() if slot <= newest_slot]
+    if not slots:
+        return f"no checkpoint from before it is left; if it lasts, use `atoll set {run} lr-scale=0.5`"
+    return (
+        f"if it lasts, {_pause_first(view)}return to the checkpoint before it with `atoll rollback {run} --to "
+        f"{max(slots)} --skip-data`"
+    )
+
+
+def _pause_first(view: RunView) -> str:
+    return "pause the run and " if view.phase.has_syncer else ""
+
+
+def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
+    """Return a warning if the newest evaluation is clearly above the lowest since the last rollback."""
+    results = view.evaluations.since_last_rollback()
+    if not results:
+        return None
+    newest = results[-1]
+    best = min(reversed(results), key=lambda result: result.loss)
+    # If the best loss is near zero, any fluctuation is a large relative rise. So a rise must also exceed the noise.
+    # The noise is estimated from the largest recent result, and capped in case that result is an outlier.
+    largest = max(abs(result.loss) for result in results[-NOISE_RESULTS:])
+    noise = min(NOISE_SHARE * largest, NOISE_MAX)
+    if newest.loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), noise):
+        return None
+    return (
+        f"the evaluation rose from {best} to {newest}; to return to the best "
+        f"stored model, {_pause_first(view)}use `atoll rollback {run} --to best`; if the earlier result is wrong, use "
+        f"`atoll eval {run} --reset`"
+    )
