@@ -72,7 +72,8 @@ def open_lab(workspace: Workspace, plan: Plan, folder: Path) -> Iterator[Lab]:
     workspace.mount.unlink(missing_ok=True)
     workspace.mount.symlink_to(workspace.corpus)
     with ExitStack() as stack:
-        hub, machines = stack.enter_context(network([LINKS["lan"], LINKS["lan"], *(site.link for site in SITES)]))
+        site_links = [site.link(plan.link_mbit) for site in SITES]
+        hub, machines = stack.enter_context(network([LINKS["lan"], LINKS["lan"], *site_links]))
         connect_sites(hub, machines)
         stack.enter_context(hub.entered())
         stack.enter_context(patch.dict(os.environ, environment(), clear=True))

@@ -50,6 +50,8 @@ class Plan:
     """Learning rates to try with plain torchtitan. Atoll gets the best."""
     tokens_per_s: float
     """Speed of all three sites together. They sleep to keep it, so that they stay unequal on shared cores."""
+    link_mbit: float
+    """Rate of each site's link, each way."""
     outage_s: float
     preempt_every_s: float
     replacement_s: float
@@ -80,7 +82,8 @@ def decay_of(branch: Branch) -> tuple[float, float]:
 FULL = Plan(
     tokens=1_536_000,
     lrs=(1e-3, 2e-3, 4e-3),
-    tokens_per_s=490,
+    tokens_per_s=735,
+    link_mbit=0.75,  # For this model and speed, that is about as slow as 1 Gbit/s is for 8B.
     outage_s=120,
     preempt_every_s=300,
     replacement_s=30,
@@ -90,6 +93,7 @@ SHORT = Plan(
     tokens=230_400,
     lrs=(2e-3,),
     tokens_per_s=1100,
+    link_mbit=100,
     outage_s=25,
     preempt_every_s=90,
     replacement_s=2,

@@ -18,7 +18,7 @@ from benchmarks.campaign.records import EventKind
 from benchmarks.campaign.steps import Step, read_steps
 from benchmarks.campaign.workspace import ATOLL, Workspace
 from benchmarks.cli import as_json
-from tests.support.wan.links import LINKS, Link, Machine
+from tests.support.wan.links import Link, Machine
 
 EXIT_TIMEOUT_S = 300
 
@@ -26,13 +26,16 @@ EXIT_TIMEOUT_S = 300
 class SiteSpec(NamedTuple):
     name: str
     speed_share: float
-    link: Link
+    round_trip_ms: float
+
+    def link(self, mbit: float) -> Link:
+        return Link(self.round_trip_ms, mbit, mbit, loss=1e-4, queue_ms=200)
 
 
 SITES = (
-    SiteSpec("berlin", 4 / 9, LINKS["region"]),
-    SiteSpec("tokyo", 3 / 9, LINKS["ocean"]),
-    SiteSpec("garage", 2 / 9, LINKS["home"]),
+    SiteSpec("berlin", 4 / 9, 70),
+    SiteSpec("tokyo", 3 / 9, 160),
+    SiteSpec("garage", 2 / 9, 40),
 )
 
 

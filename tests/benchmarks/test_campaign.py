@@ -54,6 +54,5 @@ def test_the_short_campaign__needs_no_help__and_trains_both_recipes(start_python
     for branch in Branch:
         counts = result.history.counts[branch]
         assert counts.trained_tokens == pytest.approx(counts.recipe_tokens, rel=0.02)
-        # Each restart repeats a few dozen documents, and this run has several among only 2,000.
-        assert counts.repeats.others < 0.1 * counts.repeats.documents
+        assert counts.repeats.others < 0.01 * counts.repeats.documents
         assert final_loss(result.atoll, branch) < 1.1 * final_loss(result.plain, branch)

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import urllib.error
 import urllib.request
+from dataclasses import replace
 from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
@@ -34,7 +35,15 @@ from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import WASTED, Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.logs.evaluations import EvalLine, append_eval, read_evals
-from atoll.storage.tape.records import GrantLine, MemberLine, NoticeLine
+from atoll.storage.tape.records import (
+    GrantLine,
+    MemberLine,
+    NoticeLine,
+    ReopenedLine,
+    ReportLine,
+    SessionEndLine,
+    StageLine,
+)
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.support.tapes import tape_path
@@ -51,7 +60,7 @@ class Tags(HTMLParser):
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         self.fetched += [f"{tag} {key}={value}" for key, value in attrs if key in ("src", "href")]
-        if tag not in ("meta", "br", "link"):
+        if tag not in ("meta", "br", "link", "input"):
             self.open.append(tag)
 
     def handle_endtag(self, tag: str) -> None:
@@ -98,6 +107,40 @@ def test_events__say_when_a_learner_went_offline_and_came_back() -> None:
     assert seconds["l1 joined"] == 0
     assert seconds["l1 went offline (connection closed)"] == 6
     assert [at_s for text, at_s in seconds.items() if text.startswith("l1 came back after 3.")] == [9]
+
+
+def test_marks__show_a_kill__but_not_the_end_of_the_run() -> None:
+    marks = page_data(fold(tape_of(crashed())))["departures"]
+    assert (marks["text"], marks["t"]) == (["l1"], [pytest.approx(6, abs=0.1)])
+
+
+def test_the_learning_rate__includes_its_scale() -> None:
+    lines = [replace(line, lr=0.01) if isinstance(line, ReportLine) else line for line in tape_of(crashed())]
+    first, *others = lines
+    scaled = replace(first, settings=first.settings | {"lr_scale": 0.5})
+    assert set(page_data(fold([scaled, *others]))["rates"]["lr"]) == {0.005}
+
+
+@pytest.mark.parametrize("turn", ["rollback", "fork"])
+def test_the_curve__continues_at_the_tokens_of_its_checkpoint(turn: str) -> None:
+    run = World(seed=1, learners=equal(2), fragments=4, interval=8, steps=300)
+    run.run_until(lambda: run.clock.now_ns > 15 * S, limit_s=60)
+    target = run.syncer.snapshot().committed.ancestors()[-3]
+    assert run.syncer.roll_back(target, ReasonCode.ROLLED_BACK)
+    run.run()
+    first, *lines = tape_of(run)
+    if turn == "fork":
+        index, reopened = next((index, line) for index, line in enumerate(lines) if isinstance(line, ReopenedLine))
+        stage = StageLine(plan=run.first_plan, earlier_tokens=target.tokens)
+        later = [line for line in lines[index + 1 :] if not isinstance(line, SessionEndLine)]
+        lines = [replace(reopened, stage=stage), *later]
+    data = page_data(fold([first, *lines]))
+    assert data["stages"]["text"] == [turn]
+    assert data["stages"]["tokens"] == [round(target.tokens)]
+    tokens = [count for count in data["curve"]["tokens"] if count is not None]
+    assert tokens == sorted(tokens)
+    assert (tokens[0] > target.tokens) == (turn == "fork")
+    assert tokens[-1] == pytest.approx(600_000, rel=0.05)
 
 
 def test_late_learner__is_absent_before() -> None:
@@ -205,14 +248,15 @@ def test_browser__draws_every_part(tmp_path: Path) -> None:
     browser = shutil.which("chromium")
     if browser is None:
         pytest.skip("needs chromium")
-    saved(write_tape(tmp_path / "run", tape_of(crashed())))
+    lines = [replace(line, lr=0.01) if isinstance(line, ReportLine) else line for line in tape_of(crashed())]
+    saved(write_tape(tmp_path / "run", lines))
     words = ("--headless=new", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=3000", "--dump-dom")
     done = subprocess.run(
         [browser, *words, f"file://{tmp_path}/page.html"], capture_output=True, text=True, check=True, timeout=100
     )
     assert "The run is over. All 3 learners took part." in re.sub(r"<script>.*?</script>", "", done.stdout, flags=re.S)
-    assert done.stdout.count('class="u-wrap"') == 3
-    assert done.stdout.count("<canvas") == 3 + 3
+    assert done.stdout.count('class="u-wrap"') == 4
+    assert done.stdout.count("<canvas") == 4 + 3
 
 
 def test_loss_curve__is_bounded_and_its_means_are_exact() -> None:

@@ -164,6 +164,8 @@ REFUSALS = frozenset(
 """Reasons for which the contribution itself is at fault. With any other reason, it counts as missed."""
 GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
+ORDERED_ENDS = GOOD_ENDS | {ReasonCode.NEW_RECIPE, ReasonCode.ROLLED_BACK}
+"""Ends of a session that the run's length or its owner has caused."""
 HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED})
 """Reasons for leaving after which the agent may still upload the learner's last work."""
 PLANNED_ENDS = HANDOVERS | {ReasonCode.LEFT}

@@ -15,7 +15,7 @@ from atoll.monitor.analysis.summary import mean_over_fragments
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, fault_text
-from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.reasons import ORDERED_ENDS, Reason, ReasonCode
 
 REFUSED_SHARE_MAX = 0.05
 """Share of a learner's work that may have been refused, without being a problem of the finished run."""
@@ -192,7 +192,7 @@ def _with_remedy(reason: Reason | None) -> str:
 
 
 def _lost_tokens(view: RunView, session: SessionView) -> float:
-    if session.end is None or session.has_ended_well or session.end.reason.code is ReasonCode.NEW_RECIPE:
+    if session.end is None or session.end.reason.code in ORDERED_ENDS:
         return 0.0
     return mean_over_fragments(view, session.end.lost)
 

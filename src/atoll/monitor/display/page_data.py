@@ -20,6 +20,7 @@ from atoll.monitor.analysis.headline import Health
 from atoll.monitor.analysis.learner_status import LearnerStatus
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fragment_ledgers, weighted_tokens
+from atoll.monitor.display import page_curves
 from atoll.monitor.view.history import History, StateSpan
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedState
@@ -27,7 +28,6 @@ from atoll.protocol.reasons import GOOD_ENDS
 
 BINS_MAX = 160
 """Largest number of bins into which the time of a run is divided."""
-POINTS_MAX = 600
 LEARNER_POINTS_MAX = 200
 EVENTS_MAX = 300
 
@@ -78,8 +78,11 @@ def page_data(view: RunView) -> dict[str, Any]:
         "problems": problems,
         "learners": [_learner_data(view, learner, states[learner.name], bins) for learner in now.learners],
         "seconds": bins.width_s * bins.count,
-        "curve": _loss_curve(view),
-        "evals": _evaluations(view),
+        "curve": page_curves.loss_curve(view),
+        "evals": page_curves.evaluation_curve(view),
+        "rates": page_curves.lr_curve(view),
+        "departures": page_curves.departure_marks(view),
+        "stages": page_curves.stage_marks(view),
         "speed": bins.speed(),
         "links": bins.traffic(),
         "events": _events(view),
@@ -193,14 +196,10 @@ class TimeBins:
         return [round(size_bytes / (1e6 * self.width_s), 4) for size_bytes in bytes_per_bin]
 
 
-def _elapsed_s(view: RunView, now_ns: int) -> float:
-    return (now_ns - (view.first_ns or 0)) / 1e9
-
-
 def _learner_data(view: RunView, learner: LearnerStatus, presence: Attendance, bins: TimeBins) -> dict[str, Any]:
     curve = view.history.curves.get(learner.name)
     points = [] if curve is None else curve.means(LEARNER_POINTS_MAX)
-    times_s = [round(_elapsed_s(view, point.now_ns), 2) for point in points]
+    times_s = [page_curves.elapsed_s(view, point.now_ns) for point in points]
     losses = [round(point.loss, 4) for point in points]
     return {
         "name": learner.name,
@@ -220,39 +219,13 @@ def _learner_data(view: RunView, learner: LearnerStatus, presence: Attendance, b
     }
 
 
-def _loss_curve(view: RunView) -> dict[str, list[float]]:
-    points = view.history.losses(POINTS_MAX)
-    return {
-        "t": [round(_elapsed_s(view, point.now_ns), 2) for point in points],
-        "tokens": [point.tokens for point in points],
-        "loss": [round(point.loss, 4) for point in points],
-    }
-
-
-def _evaluations(view: RunView) -> dict[str, list[float]]:
-    """Return the held-out losses, with the time and tokens of each one's slot, or of the next slot that was kept."""
-    history = view.history
-    slots = sorted(history.slots)
-    curve: dict[str, list[float]] = {"t": [], "tokens": [], "loss": []}
-    for result in view.evaluations.results:
-        if not slots or not 0 < result.slot <= slots[-1]:
-            continue
-        row = history.slots[slots[bisect_left(slots, result.slot)]]
-        earlier_points = bisect_left(history.loss_ns, row.settled_ns)
-        if row.settled_ns and earlier_points:
-            curve["t"].append(_elapsed_s(view, row.settled_ns))
-            curve["tokens"].append(history.loss_tokens[earlier_points - 1])
-            curve["loss"].append(result.loss)
-    return curve
-
-
 def _events(view: RunView) -> list[tuple[float, str]]:
     """Return the time and text of all notices and of the learners' events, newest first."""
     events = list(view.history.notices)
     for name in view.history.spans:
         events += _learner_events(view.history, name)
     newest = sorted(events, reverse=True)[:EVENTS_MAX]
-    return [(round(_elapsed_s(view, now_ns), 1), text) for now_ns, text in newest]
+    return [(round(page_curves.elapsed_s(view, now_ns), 1), text) for now_ns, text in newest]
 
 
 def _learner_events(history: History, name: str) -> Iterator[tuple[int, str]]:

@@ -11,7 +11,8 @@ const OVER = { tokens: "by tokens", t: "by time" };
 const STATES = { ready: "training", away: "offline", ended: "ended", yielded: "used by its owner" };
 const REFRESH_MS = 2000;
 const JOINED_POINTS_MIN = 8;  // A line through fewer evaluations would lie far above the true curve.
-let newest = "", chosen = 0, over = "tokens", each = false;
+const MARK_SIZE = 4;
+let newest = "", chosen = 0, over = "tokens", each = false, isLog = false;
 const charts = {};
 
 function element(tag, text = "", kind = "") {
@@ -30,13 +31,42 @@ const clock = (seconds) => seconds < 120 ? +seconds.toFixed(1) + " s" : seconds 
 
 // ---------------------------------------------------------------- charts
 
-function chart(id, series, tables, axis) {
+// A logarithmic scale that fits the data, and not the nearest powers of ten.
+const LOG_SCALE = { distr: 3, range: (_, low, high) => low > 0 ? [low / 1.03, high * 1.03] : [1, 10] };
+const LOG_AXIS = {
+  splits: (_, __, low, high) => [0.05, 0.275, 0.5, 0.725, 0.95].map((share) => +(low * (high / low) ** share).toPrecision(3)),
+  filter: (_, splits) => splits,
+};
+
+function drawMarks(plot, axis) {
+  const run = window.runs[chosen], pen = plot.ctx, { left, top, width, height } = plot.bbox, pixel = devicePixelRatio;
+  const visible = (marks) => pointsOf(marks, "text", axis).map(([x, text]) => [plot.valToPos(x, "x", true), text])
+    .filter(([x]) => x >= left - 1 && x <= left + width + 1);
+  pen.save();
+  pen.setLineDash([]);
+  pen.lineWidth = pixel;
+  pen.strokeStyle = pen.fillStyle = colour("soft");
+  pen.font = `${12 * pixel}px system-ui`;
+  pen.textAlign = "left";
+  pen.textBaseline = "top";
+  visible(run.stages).forEach(([x, text], index) => {
+    pen.stroke(new Path2D(`M${x} ${top}v${height}`));
+    pen.fillText(text, x + 4 * pixel, top + (index % 3) * 14 * pixel);
+  });
+  pen.strokeStyle = colour("few");
+  pen.lineWidth = 2 * pixel;
+  const size = MARK_SIZE * pixel, y = top + height - 3 * size;
+  for (const [x] of visible(run.departures)) pen.stroke(new Path2D(`M${x - size} ${y}l${2 * size} ${2 * size}m0 ${-2 * size}l${-2 * size} ${2 * size}`));
+  pen.restore();
+}
+
+function chart(id, series, tables, axis, { log = false, marks = false } = {}) {
   // tables: one [xs, ys, ...] for each source; their x values may differ.
   const full = tables.filter((table) => table[0].length);
   const data = full.length ? uPlot.join(full) : [[]];
   const shown = series.filter((_, index) => tables[index][0].length);
   const flat = shown.flat();
-  const key = flat.map((one) => one.label).join() + axis;
+  const key = flat.map((one) => one.label).join() + axis + log;
   const place = byId(id);
   if (charts[id] && charts[id].key === key) return charts[id].plot.setData(data);
   if (charts[id]) charts[id].plot.destroy();
@@ -44,33 +74,70 @@ function chart(id, series, tables, axis) {
   const format = axis === "tokens" ? short : clock;
   const plot = new uPlot({
     width: place.clientWidth, height: id === "loss" ? 320 : 190,
-    scales: { x: { time: false } }, cursor: { points: { size: 6 } },
+    scales: { x: { time: false }, y: log ? LOG_SCALE : {} }, cursor: { points: { size: 6 } },
+    hooks: { draw: marks ? [(drawn) => drawMarks(drawn, axis)] : [] },
     legend: { show: flat.length <= 10 },
-    axes: [{ ...axes, values: (_, values) => values.map(format) }, { ...axes, size: 56, values: (_, values) => values.map(short) }],
+    axes: [{ ...axes, values: (_, values) => values.map(format) }, { ...axes, ...(log ? LOG_AXIS : {}), size: 64, values: (_, values) => values.map(short) }],
     series: [{ label: axis === "tokens" ? "tokens" : "time", value: (_, value) => value == null ? "–" : format(value) },
       ...flat.map((one) => ({ width: 2, spanGaps: true, points: { show: false }, value: (_, value) => short(value), ...one }))],
   }, data, place);
   charts[id] = { key, plot };
 }
 
+// Returns the [x, value] of each point that lies on this axis.
+function pointsOf(curve, key, axis) {
+  return curve[axis].map((x, index) => [x, curve[key][index]]).filter(([x]) => x != null);
+}
+
+function tableOf(points) {
+  const rising = points.filter(([x], index) => index === 0 || x > points[index - 1][0]);
+  return [rising.map(([x]) => x), rising.map(([, value]) => value)];
+}
+
+// An exponential moving average, corrected so that it begins at the first value.
+function smoothed(points, weight) {
+  let sum = 0, total = 0;
+  return points.map(([x, value]) => {
+    sum = weight * sum + value;
+    total = weight * total + 1;
+    return [x, sum / total];
+  });
+}
+
+function lossTable(curve, weight = 0) {
+  const points = pointsOf(curve, "loss", over).filter(([, loss]) => loss != null && (!isLog || loss > 0));
+  return tableOf(smoothed(points, weight));
+}
+
+function drawRates(runs) {
+  byId("rate").parentElement.hidden = runs.every((run) => !run.rates.lr.length);
+  const series = runs.map((run, index) => [{ label: run.name, stroke: LINES[index % LINES.length] }]);
+  if (!byId("rate").parentElement.hidden) chart("rate", series, runs.map((run) => tableOf(pointsOf(run.rates, "lr", over))), over, { marks: true });
+}
+
 function drawLoss(runs) {
+  const weight = +byId("smoothing").value;
   const series = [], tables = [], many = runs.length > 1;
   runs.forEach((run, index) => {
     const line = LINES[index % LINES.length];
     if (each && index === chosen && over === "t") {
       run.learners.forEach((one, number) => {
         series.push([{ label: one.name, stroke: LINES[(number + 1) % LINES.length], width: 1 }]);
-        tables.push(one.loss);
+        tables.push(lossTable({ t: one.loss[0], loss: one.loss[1] }, weight));
       });
     }
     series.push([{ label: many ? run.name + ", training" : "training, all learners", stroke: line }]);
-    tables.push([run.curve[over], run.curve.loss]);
+    tables.push(lossTable(run.curve, weight));
+    if (weight && index === chosen) {
+      series.push([{ label: many ? run.name + ", unsmoothed" : "unsmoothed", stroke: line + "50", width: 1 }]);
+      tables.push(lossTable(run.curve));
+    }
     const heldOut = many ? line : colour("ink");  // With several runs, a colour stands for its run.
     const paths = run.evals.loss.length < JOINED_POINTS_MIN ? { paths: () => null } : {};
     series.push([{ label: many ? run.name + ", held-out" : "held-out", stroke: heldOut, dash: [6, 4], ...paths, points: { show: true, size: 10, fill: heldOut } }]);
-    tables.push([run.evals[over], run.evals.loss]);
+    tables.push(lossTable(run.evals));
   });
-  chart("loss", series, tables, over);
+  chart("loss", series, tables, over, { log: isLog, marks: true });
 }
 
 // ---------------------------------------------------------------- learners
@@ -167,14 +234,17 @@ function draw() {
   buttons("runs", runs.length > 1 ? runs.map((one) => one.name) : [], (index) => index === chosen, (index) => { chosen = index; });
   buttons("over", [...Object.values(OVER), "each learner"], (index) => index === 2 ? each : Object.keys(OVER)[index] === over,
     (index) => { if (index === 2) { each = !each; over = "t"; } else { over = Object.keys(OVER)[index]; } });
+  buttons("scale", ["log scale"], () => isLog, () => { isLog = !isLog; });
   byId("progress").textContent = [run.phase, run.position, run.elapsed,
     run.left && `${run.left} left`, run.standby != null && (run.standby ? "a standby is waiting" : "no standby")].filter(Boolean).join(" · ");
   byId("bar").firstElementChild.style.width = percent(run.progress);
   byId("verdict").textContent = run.verdict;
   byId("verdict").className = run.level;
   byId("problems").replaceChildren(...run.problems.map((text) => element("li", text)));
-  byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${evaluation(run)}`].filter(Boolean).join(", ");
+  byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${evaluation(run)}`].filter(Boolean).join(", ")
+    + (run.departures.t.length ? " · × a learner was killed or left" : "");
   drawLoss(runs);
+  drawRates(runs);
   drawLearners(run);
   chart("speed", [[{ label: "all learners", stroke: LINES[0] }]], [[run.speed.t, run.speed.all]], "t");
   chart("links", [[{ label: "from learners", stroke: LINES[0] }, { label: "to learners", stroke: LINES[1] }]], [[run.links.t, run.links.in, run.links.out]], "t");
@@ -208,6 +278,7 @@ async function refresh() {
 }
 
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", redraw);
+byId("smoothing").oninput = () => drawLoss(window.runs);
 let resized = 0;
 addEventListener("resize", () => { clearTimeout(resized); resized = setTimeout(redraw, 150); });
 redraw();

@@ -44,6 +44,8 @@ class SlotRow:
     progress: float = 0.0
     ready: int = 0
     """Number of ready learners."""
+    lr: float = 0.0
+    """The recipe's learning rate; 0 if no learner reports it."""
     closed_ns: int = 0
     collect_ns: int = 0
     """Time from the closing until all contributions had arrived."""
@@ -57,6 +59,17 @@ class SlotRow:
     """Size of the update, times the number of ready learners."""
     represented_slots: float = 1.0
     """Number of slots that this row represents, once older ones are thinned out."""
+
+
+class Turn(NamedTuple):
+    """A moment at which the run has continued from a stored model, or under another plan."""
+
+    now_ns: int
+    name: str
+    model_tokens: int
+    """Tokens in the model from which it continues."""
+    computed_tokens: int
+    """Tokens that this run's learners had computed."""
 
 
 @dataclass(slots=True)
@@ -93,6 +106,8 @@ class History:
     loss_sums: list[float] = field(default_factory=list)
     curves: defaultdict[str, LossCurve] = field(default_factory=lambda: defaultdict(LossCurve))
     """Loss of each learner over all its sessions."""
+    turns: list[Turn] = field(default_factory=list)
+    newest_lr: float = 0.0
     unmerged: Counter[UnmergedKey] = field(default_factory=Counter)
     notices: list[tuple[int, str]] = field(default_factory=list)
     """Time and text of the newest notices."""
@@ -107,6 +122,7 @@ class History:
     def on_quorum(self, line: QuorumLine, fragment: int) -> None:
         row = self._row(line.slot, fragment)
         row.progress = line.progress
+        row.lr = self.newest_lr
         row.ready = line.ready
 
     def on_closed(self, line: ClosedLine) -> None:

@@ -16,7 +16,7 @@ from atoll.common.units import format_quantity
 from atoll.monitor.view.alerts import Alerts
 from atoll.monitor.view.data_gaps import DataGaps, LastMerge
 from atoll.monitor.view.evaluations import EvaluationView
-from atoll.monitor.view.history import History
+from atoll.monitor.view.history import History, Turn
 from atoll.monitor.view.lifecycle import LifecycleView, ProgressView
 from atoll.monitor.view.sessions import SessionOutcomes, SessionView
 from atoll.monitor.view.spikes import LossSpikes
@@ -250,8 +250,9 @@ class RunView:
         self.alerts.on_resumed(line.now_ns)
 
     def _on_reopened(self, line: ReopenedLine) -> None:
+        self._add_turn(line.now_ns, _name_of_turn(line), line.ended_tokens)
         if line.stage is not None:
-            self._on_stage(line.stage)
+            self._begin_stage(line.stage)
         self.lifecycle.on_reopened(line)
         self.progress.on_reopened(line)
         self.merges.on_reopened(line)
@@ -261,6 +262,14 @@ class RunView:
         self.alerts.clear_harms()
 
     def _on_stage(self, line: StageLine) -> None:
+        if line.earlier_tokens is not None:
+            self._add_turn(line.now_ns, "adopted", line.earlier_tokens)
+        self._begin_stage(line)
+
+    def _add_turn(self, now_ns: int, name: str, model_tokens: float) -> None:
+        self.history.turns.append(Turn(now_ns, name, round(model_tokens), self.work.tokens))
+
+    def _begin_stage(self, line: StageLine) -> None:
         if line.earlier_tokens is not None:
             self.stages.clear()  # If a syncer dies before it has stored version 0, the next one adopts again.
             self.merges.earlier_fragment_tokens = round(line.earlier_tokens * self.fragments)
@@ -332,6 +341,8 @@ class RunView:
         trained_ns = session.speed.add_report(line.now_ns, new_steps, new_tokens, timeout_ns)
         if line.delay is not None:
             session.delay = line.delay
+        if line.lr and self.config is not None:
+            self.history.newest_lr = line.lr * self.config.lr_scale
         self.work.add_report(line.now_ns, trained_ns)
         self._count_work(session, line)
 
@@ -448,6 +459,14 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     RecoveredLine: RunView._on_recovered,
 }
 """The handler of each kind of line. Other kinds only advance the time."""
+
+
+def _name_of_turn(line: ReopenedLine) -> str:
+    if line.stage is not None and line.stage.earlier_tokens is not None:
+        return "fork"
+    if line.checkpoint is not None:
+        return "rollback"
+    return "extended" if line.stage is None else "new recipe"
 
 
 def _with_reason(text: str, reason: object) -> str:
