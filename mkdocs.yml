@@ -30,8 +30,7 @@ nav:  # Pages have no titles here, so that each has only one name: its heading.
       - guide/security.md
   - Results:
       - reference/quality.md
-      - reference/performance.md
-      - reference/paper.md
+      - benchmarks/paper/README.md
       - benchmarks/README.md
   - Reference:
       - reference/command-line.md

@@ -24,10 +24,9 @@ from atoll.common.options import option
 from atoll.protocol.config import check_between, check_choice
 from atoll.syncer.first_join import config_in
 from benchmarks.cli import run_module
-from benchmarks.conditions import CONDITIONS, FAR
+from benchmarks.conditions import CONDITIONS
 from benchmarks.speedup.results import FLEETS, RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
-from benchmarks.speedup.trial import DOWN_STEPS, Outcome
-from simulator.specs import S
+from benchmarks.speedup.trial import Outcome
 
 
 class Row(NamedTuple):
@@ -66,8 +65,6 @@ OVERVIEW = ("far-2", "far-8", "unequal", "kills")
 """The rows of the README."""
 SLOPE_STEPS = 3072
 """Each baseline also runs for this many steps, which shows how much loss a doubling of its tokens is worth."""
-FAR_PARAMETERS = 8e9
-FAR_LINK_BITS_PER_S = 1e9
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,28 +183,13 @@ def table(options: Options, results: Results) -> Iterator[str]:
             yield _markdown([row.title, condition, f"{delay_steps:.1f}", f"{missed:.1%}", *_cost_cells(seeds)])
 
 
-def _perfect_network_time(row: Row) -> float:
-    """Return the relative time of data-parallel training that splits batches by speed and waits for killed sites."""
-    _, machines = FLEETS[row.fleet]
-    return 1 / fmean(machine.speed for machine in machines) + row.kills * DOWN_STEPS / row.steps
-
-
-def _far_link_time(row: Row) -> float:
-    """Return a lower bound on data-parallel time over far links: a bf16 ring all-reduce hides all computation."""
-    sent_share = 2 * (row.sites - 1) / row.sites
-    all_reduce_s = sent_share * 16 * FAR_PARAMETERS / FAR_LINK_BITS_PER_S
-    return all_reduce_s / (FAR.step_ns / S)
-
-
 def overview(results: Results) -> Iterator[str]:
-    """Yield the README's table in Markdown."""
-    times = ["Time with Atoll", "Data-parallel, 1 Gbit/s", "Data-parallel, perfect network"]
-    yield _header(["Fleet", *times, "Gap", "Extra tokens"])
+    """Yield the README's table in Markdown. The baseline has the speed of all sites, if none is slow."""
+    yield _header(["Sites", "Faster than one site", "Higher held-out loss"])
     for row in map(ROWS.__getitem__, OVERVIEW):
         seeds = measured_seeds(row, Options(), results)
-        atoll_time = fmean(seed.atoll.time / seed.baseline.time for seed in seeds)
-        time_cells = [f"{atoll_time:.2f}", f"{_far_link_time(row):.0f}", f"{_perfect_network_time(row):.2f}"]
-        yield _markdown([row.title, *time_cells, *_cost_cells(seeds)])
+        speedup = fmean(row.sites * seed.baseline.time / seed.atoll.time for seed in seeds)
+        yield _markdown([row.title, f"{speedup:.1f} times", spread([seed.gap for seed in seeds], "+.1%")])
 
 
 def main(options: Options) -> int:

@@ -1,4 +1,4 @@
-"""Two data-parallel recipes for torchtitan. They do not import Atoll, and any number of sites runs them unchanged."""
+"""Three data-parallel recipes for torchtitan. They do not import Atoll, and any number of sites runs them unchanged."""
 
 import torch
 
@@ -12,6 +12,7 @@ from torchtitan.components.data import ConcatThenSplitPackingConfig, GrainDataLo
 from torchtitan.components.data.dataset import DatasetMixConfig, SingleDatasetConfig, WeightedDataset
 from torchtitan.components.data.sources import HuggingFaceStreamingSource
 from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan.models.llama3 import build_model_config
 from torchtitan.observability.profiler import Profiler
 from torchtitan_recipes.models.llama3 import llama3_8b
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
@@ -36,6 +37,15 @@ def small():
     config.dataloader = mix_of("json", documents_max=256)
     config.hf_assets_path = "tokenizer"
     config.checkpointer = CheckpointManager.Config(interval=50, keep_latest_k=2)
+    return config
+
+
+def medium():
+    """Llama 3.2 1B on 21B tokens, for sites of eight GPUs."""
+    config = large()
+    config.model = build_model_config("1B", seq_len=8192, parallelism=config.parallelism)
+    config.training.steps = 40_000
+    config.training.num_tokens_per_train_step = 524_288
     return config
 
 

@@ -116,7 +116,7 @@ def test_published_goodput__what_was_not_fitted_is_predicted() -> None:
     assert sum(cell.near(cell.ours.value) for cell in cells) >= 14
     assert max(cell.ours.within for cell in cells) <= 0.3
     assert min(cell.uptime.value for cell in cells) > 99
-    assert sum(cell.near(cell.formula) for cell in cells) == 14, "as docs/reference/paper.md says"
+    assert sum(cell.near(cell.formula) for cell in cells) == 14, "as benchmarks/paper/README.md says"
     assert sum(cell.near(cell.interpolated) for cell in cells) == 15
     by_chips = {chips: [cell.ours.value for cell in cells if cell.chips == chips] for chips in (150_000, 2_400_000)}
     assert all(values == sorted(values) for values in by_chips.values()), "more learners, more goodput"

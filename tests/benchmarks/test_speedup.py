@@ -62,7 +62,7 @@ def test_pages__show_the_stored_results() -> None:
     assert "| 4, and 16 by day | 0.607 ± 0.002 |" in "\n".join(fleets.scavenging(results, 3))
     assert "| quorum 1, with grace | 1668 | 100% |" in "\n".join(fleets.unequal(results, 3))
     rows = [line for line in (*fleets.scavenging(results, 3), *fleets.unequal(results, 3)) if "|" in line]
-    assert [line for line in rows if line not in (ROOT / "docs/reference/paper.md").read_text()] == []
+    assert [line for line in rows if line not in (ROOT / "benchmarks/paper/README.md").read_text()] == []
     experiments = "\n".join(short_runs.tables(results, 3)).splitlines()
     assert [line for line in experiments if line not in page] == []
 

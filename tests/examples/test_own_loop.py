@@ -1,4 +1,4 @@
-"""examples/language_model/pretrain.py: the README's loop, with and without a run."""
+"""examples/language_model/pretrain.py: the guide's loop, with and without a run; and the README's."""
 
 from __future__ import annotations
 
@@ -56,10 +56,19 @@ def test_it_changes_at_most_nine_lines__and_the_pages_show_them() -> None:
     assert sum(line.startswith("+") for line in DIFF.splitlines()) <= 9
     assert "learner" not in without_atoll().split('"""', 2)[2]
     assert DIFF in (ROOT / "docs/guide/pretraining.md").read_text()
-    [loop] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), flags=re.DOTALL)
-    statements = re.sub(r",\n +", ", ", re.sub(r" +#.*", "", loop)).splitlines()
-    assert len(statements) > 8
-    assert [line for line in statements if line not in SCRIPT.splitlines()] == []
+
+
+def test_the_readmes_loop__is_complete__and_learns_on_two_sites(start_atoll, tmp_path: Path) -> None:
+    readme = (ROOT / "README.md").read_text()
+    [loop] = re.findall(r"```python\n(.*?)```", readme, flags=re.DOTALL)
+    (tmp_path / "train.py").write_text(loop)
+    (tmp_path / "README.md").write_text(readme)
+    process = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "train.py")
+    output = process.communicate()[0]
+    assert process.returncode == 0, output
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["recipe"]["trained_tokens"] == pytest.approx(400 * 1024, rel=0.1)
+    assert summary["train_loss"] < 2
 
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.slow)])

@@ -25,6 +25,8 @@ trained = HuggingFaceTokenizer(tokenizer_path="tokenizer").encode("a lagoon", ad
 assert exported.encode("a lagoon") == trained and trained.count(exported.bos_token_id) == 1
 recipes.large()
 with torch.device("meta"):
+    assert 1.2e9 < sum(each.numel() for each in recipes.medium().model.build().parameters()) < 1.3e9
+with torch.device("meta"):
     ours = recipes.small().model.build()
 ours.to_empty(device="cpu").init_states()
 atoll.load(ours, "run/model")

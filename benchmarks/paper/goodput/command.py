@@ -37,7 +37,7 @@ class Goodput:
     """Simulate failures, and say which share of the paid chip time trains.
 
     The rules of slots are the core's own. Every figure stands with its 95% interval. What was fitted:
-    docs/reference/paper.md.
+    benchmarks/paper/README.md.
     """
 
     chips: str = option("Chips of all learners together.", "1.2M")

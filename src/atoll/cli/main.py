@@ -82,7 +82,13 @@ class LazyGroup(click.Group):
 )
 @click.version_option(__version__, "-V", "--version", message="atoll %(version)s")
 def atoll() -> None:
-    """Train one model on machines that are far apart, unequal and unreliable."""
+    """Train one model on machines that are far apart, unequal and unreliable.
+
+    Put `atoll run` before your usual command. It prints the line with which the other sites join:
+
+    \b
+        atoll run --run runs/first --expected-learners 2 -- torchrun ...
+    """
 
 
 def main(argv: Sequence[str] | None = None) -> int:

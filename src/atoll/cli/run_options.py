@@ -34,9 +34,9 @@ class Run(RunOptions, IdleOptions, OutputOptions):
     call atoll.join (see the README). Give the command last, with its own options:
 
     \b
-        atoll run --learners 2 -- trl sft --config sft.yaml
-        atoll run --learners 2 train.py --lr 3e-4
-        atoll run --learners 2 -- torchrun --nproc-per-node 4 train.py
+        atoll run --run runs/first --expected-learners 2 -- torchrun ...   # the first of two sites
+        ATOLL_JOIN=atoll1:... atoll run -- torchrun ...                    # the second
+        atoll run --learners 2 train.py --lr 3e-4                          # both on this machine
 
     Ctrl-C saves the model and pauses the run; the same command with --run DIR continues it. Exit status 0 means that
     the run is over, or that this job has ended as planned. If ATOLL_JOIN is set, the learners join that run instead of

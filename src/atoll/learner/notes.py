@@ -22,7 +22,7 @@ def note(text: str, about: Topic = "") -> None:
 
 
 def note_waste(text: str) -> None:
-    """Report a mistake that wastes this learner's work. The status shows it until the learner is restarted."""
+    """Report a mistake that wastes or spoils this learner's work. The status shows it until the learner ends."""
     note(text, WASTED)
 
 
