@@ -241,8 +241,8 @@ function draw() {
   byId("verdict").textContent = run.verdict;
   byId("verdict").className = run.level;
   byId("problems").replaceChildren(...run.problems.map((text) => element("li", text)));
-  byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${evaluation(run)}`].filter(Boolean).join(", ")
-    + (run.departures.t.length ? " · × a learner was killed or left" : "");
+  byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${evaluation(run)}`].filter(Boolean).join(", ");
+  byId("marks").hidden = !run.departures.t.length;
   drawLoss(runs);
   drawRates(runs);
   drawLearners(run);
