@@ -1,7 +1,9 @@
-"""A real syncer reports refused sites and a frozen worker, in its status and to probes."""
+"""A real syncer reports refused sites, a frozen worker and a loss spike, in its status and to probes."""
 
 from __future__ import annotations
 
+import re
+import shlex
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -9,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import atoll
+from atoll.cli.main import main
 from atoll.errors import JoinError
 from atoll.monitor.analysis.status import status
 from atoll.monitor.remote import run_watch
@@ -17,7 +20,7 @@ from atoll.monitor.view.reader import fold_run
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.joining import small_model
-from tests.support.launched_runs import FAST, merges, workers_of
+from tests.support.launched_runs import FAST, SCRIPT, merges, workers_of
 
 
 def get(url: str) -> str:
@@ -59,3 +62,25 @@ def test_refused_sites_and_a_frozen_worker(start, start_atoll, tmp_path: Path, m
     finally:
         worker.resume()
     wait_for(lambda: get(f"http://{metrics}/readyz") == "ok\n", "the probe succeeds")
+
+
+@pytest.mark.slow
+def test_a_loss_spike__ends_with_the_rollback_that_its_alert_names(start_atoll, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    spike = tmp_path / "spike"
+    script = str(SCRIPT), "--step-s", "0.02", "--spike", str(spike)
+    process = start_atoll("run", "--run", "run", "--steps", "1000000", *FAST, *script)
+    wait_for(lambda: len(merges(run)) > 40, "the first merges", of=process)
+    spike.touch()
+    wait_for(lambda: "spiked" in status(fold_run(run)).headline, "the alert", of=process)
+    assert main(["pause", str(run)]) == 0
+    spike.unlink()
+    [remedy] = re.findall(r"`atoll (rollback .*?)`", " ".join(status(fold_run(run)).warnings))
+    assert main(shlex.split(remedy.replace("RUN", str(run)))) == 0
+    assert main(["resume", str(run)]) == 0
+    merged = len(merges(run))
+    wait_for(lambda: len(merges(run)) > merged + 20, "more merges", of=process)
+    assert main(["stop", str(run)]) == 0
+    output = process.communicate(timeout=120)[0]
+    assert "warning: the training loss of l1 spiked" in output
+    assert "spiked" not in (run / "summary.json").read_text()

@@ -2,6 +2,7 @@
 
 import argparse
 import time
+from pathlib import Path
 
 import no_compiler  # noqa: F401
 import torch
@@ -13,6 +14,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--step-s", type=float, default=0.0, help="seconds that a step takes at least")
 parser.add_argument("--slow", default="", help="name of a learner whose steps take half as long again")
 parser.add_argument("--steps", type=int, default=0, help="end after this many steps; 0: with the run")
+parser.add_argument("--spike", type=Path, help="the loss is five times as high while this file exists")
 arguments = parser.parse_args()
 
 torch.set_num_threads(1)
@@ -29,6 +31,8 @@ while running and (steps < arguments.steps or not arguments.steps):
     started = time.monotonic()
     inputs = torch.randint(32, (64, 4), generator=generator)
     loss = nn.functional.cross_entropy(model(inputs), inputs.sum(1) % 32)
+    if arguments.spike and arguments.spike.exists():
+        loss = 5 * loss
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
