@@ -67,7 +67,7 @@ class Piece(NamedTuple):
     """The syncer's number for the source."""
     epoch: Count
     file: Count
-    """Hash of the file's name."""
+    """The block: the hash of a file's name, or `ONLY_BLOCK` for a data set."""
     start: Part = 0
     stop: Part = PARTS
     offset: Annotated[int, Meta(le=READ)] = 0
@@ -176,7 +176,8 @@ class LeaseRequest(NamedTuple):
     key: Count
     """The learner's number for the source."""
     lead_parts: Count = 0
-    """Parts that the reader consumes while a request is on its way, or 0 while unknown."""
+    """Parts that the reader consumes while a request is on its way, or 0 while unknown. A data set's parts are its
+    rows, and a lease has at least this many."""
     file_samples: Count = 0
     """Samples in one file, or 0 while unknown."""
     epochs: Count = 0
@@ -230,7 +231,10 @@ class DataRequest:
 
 @dataclass(frozen=True, slots=True)
 class DataGranted:
-    """Answer to DataRequest, with one lease for each entry of its `wants`. A lease is empty if no file is free."""
+    """Answer to DataRequest, with one lease for each entry of its `wants`.
+
+    A lease of files is empty if no file is free. A lease of a data set continues into the next epoch instead.
+    """
 
     number: int
     leases: Annotated[tuple[Lease, ...], Meta(max_length=PIECES_MAX)] = ()

@@ -54,8 +54,8 @@ class _Cell:
 class Feed:
     """The memory of one reader of a source with this many `files`.
 
-    It needs no lock, because each cell has one writer: the rank writes the leases and cells 0 to 3, and the reader
-    writes the rest.
+    It needs no lock, because the rank writes the leases and cells 1 to 3, and the reader writes the later cells. Both
+    may set `is_closed`, but neither clears it.
     """
 
     is_closed = _Cell(0)

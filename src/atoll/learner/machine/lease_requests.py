@@ -40,7 +40,7 @@ class Grant(NamedTuple):
 
 
 @dataclass(slots=True)
-class _News:
+class _PendingRequest:
     """Everything that the next request must carry."""
 
     wants: list[tuple[FeedId, LeaseRequest]] = field(default_factory=list)
@@ -71,8 +71,8 @@ class LeaseRequests:
         self.samples = 0
         """Samples that the readers have read."""
         self.unleased_samples = 0
-        """Those among them that had no lease."""
-        self._news = _News()
+        """Samples that the readers have read without a lease."""
+        self._pending = _PendingRequest()
         self._open_request: _OpenRequest | None = None
         self._unanswered_since_ns: int | None = None
         self._answered_number = 0
@@ -90,21 +90,21 @@ class LeaseRequests:
     def open(self, source: Source) -> None:
         """List a source in the next request."""
         self.sources[source.key] = source
-        self._news.has_new_sources = True
+        self._pending.has_new_sources = True
 
     def close(self, key: int) -> None:
         """Forget a source. Leases that still arrive for it are given back."""
         del self.sources[key]
-        self._news.wants = [(feed_id, want) for feed_id, want in self._news.wants if feed_id.key != key]
-        self._news.has_new_sources = True
+        self._pending.wants = [(feed_id, want) for feed_id, want in self._pending.wants if feed_id.key != key]
+        self._pending.has_new_sources = True
 
     def ask(self, feed_id: FeedId, want: LeaseRequest) -> None:
         """Ask for a reader's next lease."""
-        self._news.wants.append((feed_id, want))
+        self._pending.wants.append((feed_id, want))
 
     def is_asking(self, key: int) -> bool:
         """Return whether the syncer has yet to answer a reader of this source."""
-        asking = [feed_id for feed_id, _ in self._news.wants]
+        asking = [feed_id for feed_id, _ in self._pending.wants]
         if self._open_request is not None:
             asking += self._open_request.feeds
         return self.fault is None and any(feed_id.key == key for feed_id in asking)
@@ -112,17 +112,17 @@ class LeaseRequests:
     def add_offset(self, piece: Piece, offset: int) -> Piece:
         """Record for the next request that a piece is read up to this offset. Returns the piece with that offset."""
         advanced = piece._replace(offset=offset)
-        self._news.read[piece.key] = advanced
+        self._pending.read[piece.key] = advanced
         return advanced
 
     def send_offsets(self) -> None:
         """Make a request for the new offsets, even if no reader needs a lease."""
-        if self._news.read:
-            self._news.are_offsets_due = True
+        if self._pending.read:
+            self._pending.are_offsets_due = True
 
     def give_back(self, pieces: Iterable[Piece]) -> None:
         """Let other learners read the rest of these pieces."""
-        self._news.returned += pieces
+        self._pending.returned += pieces
 
     def count_samples(self, samples: int, unleased_samples: int) -> None:
         """Add to `samples` and `unleased_samples`."""
@@ -134,7 +134,7 @@ class LeaseRequests:
     def unconfirmed_offsets(self) -> tuple[Piece, ...]:
         """Return the pieces whose newest offsets the syncer may lack, for the session's last message."""
         sent = () if self._open_request is None else self._open_request.message.read
-        pieces = {piece.key: piece for piece in sent} | self._news.read
+        pieces = {piece.key: piece for piece in sent} | self._pending.read
         return tuple(pieces.values())[:PIECES_MAX]
 
     def request(self, now_ns: int) -> DataRequest | None:
@@ -146,7 +146,7 @@ class LeaseRequests:
             is_poll_due = self.must_wait and is_repeat_due  # Another site may have read the files.
             if not self._has_news() and not is_poll_due:
                 return None
-            self._open_request = self._take_news()
+            self._open_request = self._take_pending()
         elif not is_repeat_due:
             return None
         self._repeat_at_ns = now_ns + REPEAT_NS
@@ -167,26 +167,29 @@ class LeaseRequests:
         self._unanswered_since_ns = None
 
     def _has_news(self) -> bool:
-        news = self._news
-        return bool(news.wants or news.are_offsets_due or news.returned) or self.unreadable != self._reported_unreadable
+        pending = self._pending
+        return (
+            bool(pending.wants or pending.are_offsets_due or pending.returned)
+            or self.unreadable != self._reported_unreadable
+        )
 
-    def _take_news(self) -> _OpenRequest:
+    def _take_pending(self) -> _OpenRequest:
         """Build the next request from everything that has not been sent yet."""
-        news = self._news
-        self._news = _News()
+        pending = self._pending
+        self._pending = _PendingRequest()
         message = DataRequest(
             self._answered_number + 1,
-            wants=tuple(want for _, want in news.wants),
-            read=tuple(news.read.values()),
-            returned=tuple(news.returned),
+            wants=tuple(want for _, want in pending.wants),
+            read=tuple(pending.read.values()),
+            returned=tuple(pending.returned),
             unreadable=None if self.unreadable == self._reported_unreadable else self.unreadable,
             samples=self.samples,
             unleased_samples=self.unleased_samples,
         )
-        if news.has_new_sources:
+        if pending.has_new_sources:
             message = self._with_sources(message)
         self._reported_unreadable = self.unreadable
-        return _OpenRequest(message, [feed_id for feed_id, _ in news.wants])
+        return _OpenRequest(message, [feed_id for feed_id, _ in pending.wants])
 
     def _with_sources(self, message: DataRequest) -> DataRequest:
         return replace(message, sources=tuple(self.sources.values()), unreadable=self.unreadable)
@@ -198,7 +201,7 @@ class LeaseRequests:
             return []
         self._unanswered_since_ns = None
         if answer.needs_sources:
-            self._news.has_new_sources = True
+            self._pending.has_new_sources = True
             if request.message.wants:
                 self._repeat_with_sources(request)
                 return []

@@ -35,6 +35,11 @@ class Position:
     def of(cls, stored: StoredPosition) -> Position:
         return cls(stored.epoch, int.from_bytes(stored.taken), _by_key(stored.free))
 
+    @property
+    def next_untaken_epoch(self) -> int:
+        """The first epoch in which no row of a data set was leased."""
+        return self.epoch + 1 if self.taken else self.epoch
+
     def take(self, piece: Piece, block_index: int, block_parts: int = PARTS) -> None:
         """Mark a piece as leased.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from atoll.protocol.data_messages import PARTS, Fingerprint, Growth, Piece, StreamLayout
+from atoll.protocol.data_messages import PARTS, ROWS_MAX, Fingerprint, Growth, Piece, StreamLayout
 from atoll.protocol.messages import Draw, SessionId
 
 
@@ -21,6 +21,11 @@ class CatalogEntry(NamedTuple):
     fingerprint: Fingerprint = ()
     growth: tuple[Growth, ...] = ()
     layout: StreamLayout | None = None
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether its rows are the numbered batches of a stream."""
+        return self.rows == ROWS_MAX
 
     @property
     def block_parts(self) -> int:

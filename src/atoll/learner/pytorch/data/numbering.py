@@ -29,7 +29,7 @@ OWN_ORDERS = 8
 """Number of orders that a stream gets if it counts its own passes. Reaching each costs one start of the stream."""
 SEED_STEP = 1_000_003
 """Distance between the seeds of two ranks. It is far above any number of passes."""
-Start = list[dict[str, Field]]
+BatchChecksums = list[dict[str, Field]]
 """The checksums of the first batches of a pass."""
 
 
@@ -85,9 +85,9 @@ class _OwnGenerators:
     """Replaces the global generators of Python, NumPy and PyTorch's CPU within each block, and keeps their state."""
 
     def __init__(self, seed: int) -> None:
-        self._of_python = random.Random(seed).getstate()
-        self._of_numpy: Any = np.random.MT19937(seed)
-        self._of_torch = torch.Generator().manual_seed(seed).get_state()
+        self._python_state = random.Random(seed).getstate()
+        self._numpy_generator: Any = np.random.MT19937(seed)
+        self._torch_state = torch.Generator().manual_seed(seed).get_state()
 
     def __enter__(self) -> None:
         self._swap()
@@ -96,23 +96,23 @@ class _OwnGenerators:
         self._swap()
 
     def _swap(self) -> None:
-        of_python = random.getstate()
-        of_numpy = np.random.get_bit_generator()  # type: ignore[attr-defined]
-        of_torch = torch.get_rng_state()
-        random.setstate(self._of_python)
-        np.random.set_bit_generator(self._of_numpy)  # type: ignore[attr-defined]
-        torch.set_rng_state(self._of_torch)
-        self._of_python = of_python
-        self._of_numpy = of_numpy
-        self._of_torch = of_torch
+        python_state = random.getstate()
+        numpy_generator = np.random.get_bit_generator()  # type: ignore[attr-defined]
+        torch_state = torch.get_rng_state()
+        random.setstate(self._python_state)
+        np.random.set_bit_generator(self._numpy_generator)  # type: ignore[attr-defined]
+        torch.set_rng_state(self._torch_state)
+        self._python_state = python_state
+        self._numpy_generator = numpy_generator
+        self._torch_state = torch_state
 
 
-def read_start(batches: Iterator[Any]) -> Start:
+def read_start(batches: Iterator[Any]) -> BatchChecksums:
     """Return the checksums of the next few batches."""
     return [fields_of(batch) for batch in itertools.islice(batches, COMPARED_BATCHES)]
 
 
-def find_numbering(loader: Any, trial: Any, first: Start, seed: int, leases: Leases) -> Numbering:
+def find_numbering(loader: Any, trial: Any, first: BatchChecksums, seed: int, leases: Leases) -> Numbering:
     """Return a way to open each pass that gives the same result at all sites, unless the stream is random.
 
     All ranks follow the first rank's verdicts, because starting a stream may wait for the others.
@@ -137,9 +137,9 @@ def find_numbering(loader: Any, trial: Any, first: Start, seed: int, leases: Lea
     third = read_start(seeded_pass(trial))
     if leases.agree(_are_same(second, third)):  # The script has restored a position, which only the first pass used.
         return Numbering(partial(_open_copy, copy_loader(trial), seed), stable_fingerprint(second, third), layout)
-    of_new_copy = read_start(_open_copy(unread, 0, 0))
-    if leases.agree(_are_same(first, of_new_copy)):
-        return Numbering(partial(_open_counting_copy, unread, seed), stable_fingerprint(first, of_new_copy), layout)
+    fresh_start = read_start(_open_copy(unread, 0, 0))
+    if leases.agree(_are_same(first, fresh_start)):
+        return Numbering(partial(_open_counting_copy, unread, seed), stable_fingerprint(first, fresh_start), layout)
     one_way = layout._replace(is_one_way=True)
     return Numbering(_OneWayPasses(trial, seed).open, stable_fingerprint(third, third), one_way)
 
@@ -150,21 +150,21 @@ def _layout_of(loader: Any, ranks: int) -> StreamLayout:
     return StreamLayout(ranks, workers, batch_size if isinstance(batch_size, int) else 0)
 
 
-def _are_same(start: Start, other: Start) -> bool:
+def _are_same(start: BatchChecksums, other: BatchChecksums) -> bool:
     """Return whether two starts have the same samples. One field shows that, because others may be augmented."""
     their_columns = _varying_columns(other)
     has_same_field = any(column == their_columns.get(name) for name, column in _varying_columns(start).items())
     return has_same_field or start == other
 
 
-def _varying_columns(start: Start) -> dict[str, list[int]]:
+def _varying_columns(start: BatchChecksums) -> dict[str, list[int]]:
     """Return the checksums of each field that differs between batches. Others, such as a mask, identify nothing."""
     names = set.intersection(*map(set, start)) if start else set()
     columns = {name: [batch[name].checksum for batch in start] for name in sorted(names)}
     return {name: column for name, column in columns.items() if len(set(column)) > 1}
 
 
-def seed_for_rank(loader: Any, start: Start, leases: Leases) -> int:
+def seed_for_rank(loader: Any, start: BatchChecksums, leases: Leases) -> int:
     """Return a seed with which this rank reads other batches than the first rank. `start` has the seed 0.
 
     Raises:
@@ -186,7 +186,7 @@ def seed_for_rank(loader: Any, start: Start, leases: Leases) -> int:
     )
 
 
-def _checksum(start: Start) -> int:
+def _checksum(start: BatchChecksums) -> int:
     """Return a checksum of a start; 0 if its batches look alike."""
     columns = _varying_columns(start)
     return zlib.crc32(repr(columns).encode()) if columns else 0

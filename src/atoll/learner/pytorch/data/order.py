@@ -1,9 +1,9 @@
 """Chooses how the learners divide a loader's data.
 
     data with random access    a plain sampler    they lease rows of one shuffled order (data/sampler.py)
-                               with indexing      they lease blocks of its rows like files (indexed_stream.py)
                                any other          they lease batches of the script's own sampler (replay.py)
     a stream                   of known files     they lease the files (data/file_stream.py)
+                               with indexing      they lease blocks of its rows like files (indexed_stream.py)
                                any other          they lease batch numbers, or use different seeds (data/streams.py)
 
 Two kinds of loaders are not divided: those with private data, and one that is read within the loop over another. A

@@ -128,7 +128,7 @@ class DataSets:
 
 
 def describe_change(source: CatalogEntry) -> str:
-    """Say what a new data set means for the run's position."""
+    """Describe the effect of a new data set on the run's position."""
     if source.growth:
         return f"grew by {source.rows - source.growth[-1].rows:,} rows; the run keeps its position"
     return "is new to the run, so rows that were also in its earlier data will be read again"

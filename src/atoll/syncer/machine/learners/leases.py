@@ -24,7 +24,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import LeasePlanner, OwnFiles
 from atoll.syncer.machine.learners.file_watch import FileWatch
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.row_offers import RowPlanner, is_needed
+from atoll.syncer.machine.learners.row_offers import RowPlanner, select_reclaimable_pieces
 from atoll.syncer.machine.learners.sources import Sources
 
 
@@ -134,7 +134,7 @@ class DataLeases:
         ctx = self._ctx
         source = ctx.data.catalog[number]
         epochs = ctx.plan.length.epochs
-        is_selected = is_needed(source, ctx.data.position(number), want, epochs)
+        is_selected = select_reclaimable_pieces(source, ctx.data.position(number), want, epochs)
         for other in self._roster:
             if not other.ready:
                 free_pieces(ctx, other, is_selected)

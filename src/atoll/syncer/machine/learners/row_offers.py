@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from atoll.protocol.data_messages import LEASE_PIECES_MAX, ONLY_BLOCK, ROWS_MAX, LeaseRequest, Piece
+from atoll.protocol.data_messages import LEASE_PIECES_MAX, ONLY_BLOCK, LeaseRequest, Piece
 from atoll.storage.tape.data_ledger import Position
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.context import Context
@@ -60,23 +60,23 @@ class RowPlanner:
         return tuple(pieces)
 
     def _untaken_block(self) -> Piece:
-        epoch = self._position.epoch + self._position.taken
+        epoch = self._position.next_untaken_epoch
         return Piece(self._source.number, epoch, ONLY_BLOCK, 0, self._source.rows)
 
     def _fair_rows(self) -> int:
         """Return the largest lease that leaves enough rows for the other learners."""
         source = self._source
         position = self._position
-        if source.rows == ROWS_MAX:
+        if source.is_stream:
             return int(STREAM_SHARE * first_untouched(source, position) / self._learners)
-        epoch = min([self._untaken_block().epoch, *(piece.epoch for piece in position.free.values())])
+        epoch = min([position.next_untaken_epoch, *(piece.epoch for piece in position.free.values())])
         fleet_rows = EPOCH_SHARE * _free_below(source, position, (epoch + 1) * source.rows)
         if self._run_end:
             fleet_rows = min(fleet_rows, RUN_SHARE * _free_below(source, position, self._run_end))
         return int(fleet_rows / self._learners)
 
 
-def is_needed(
+def select_reclaimable_pieces(
     source: CatalogEntry, position: Position, request: LeaseRequest, run_epochs: float
 ) -> Callable[[Piece], bool]:
     """Return a test for the pieces that offline learners must give up before this request gets its lease.
@@ -106,7 +106,7 @@ def report_unread(ctx: Context) -> None:
         return
     [source] = datasets
     end = int(ctx.plan.length.epochs * source.rows)
-    if not end or source.rows == ROWS_MAX:
+    if not end or source.is_stream:
         return
     held = [piece for session in ctx.data.held for piece in ctx.data.pieces_of(session)]
     unread = _free_below(source, ctx.data.position(source.number), end) + _unread_below(source, held, end)
@@ -120,7 +120,7 @@ def _least_rows(request: LeaseRequest) -> int:
 
 def _free_below(source: CatalogEntry, position: Position, end: int) -> int:
     """Return the number of positions below `end` that can still be leased."""
-    first_untaken = (position.epoch + position.taken) * source.rows
+    first_untaken = position.next_untaken_epoch * source.rows
     return max(0, end - first_untaken) + _unread_below(source, position.free.values(), end)
 
 

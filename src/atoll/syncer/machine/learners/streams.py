@@ -5,7 +5,7 @@ The catalog keeps each stream's layout and first batches, so the check also cove
 
 from __future__ import annotations
 
-from atoll.protocol.data_messages import NEW_DATA, ROWS_MAX, DataSet, StreamLayout
+from atoll.protocol.data_messages import NEW_DATA, DataSet, StreamLayout
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.learners.datasets import INDEPENDENT, fingerprint_difference
@@ -31,13 +31,13 @@ def stream_refusal(ledger: DataLedger, name: str, dataset: DataSet) -> str | Non
         return None
     layouts = [source.layout for source in _streams_of(ledger) if source.layout and _is_begun(ledger, source)]
     if not layouts:
-        if all(source.rows == ROWS_MAX for source in ledger.catalog.values()):
+        if all(source.is_stream for source in ledger.catalog.values()):
             return None
         return (
             f"the run divides its data by files or rows, but the stream of learner {name} can be divided only by "
             f"batches; give all sites the same loader and library. {ON_PURPOSE}"
         )
-    if not any(_cuts_alike(layout, dataset.layout) for layout in layouts):
+    if not any(_has_same_batching(layout, dataset.layout) for layout in layouts):
         return (
             f"learner {name} reads its stream with {_describe(dataset.layout)}, but the run with "
             f"{_describe(layouts[0])}, so samples would repeat; use the run's numbers, or divide the stream's files "
@@ -64,7 +64,7 @@ def confirm_order(ledger: DataLedger, source: CatalogEntry) -> CatalogEntry:
 
 
 def describe_own_order(name: str) -> str:
-    """Say what it means that a one-way stream begins with other batches than the run's."""
+    """Return the notice for a one-way stream that begins with other batches than the run's."""
     return (
         f"the stream of learner {name} has an order of its own, {INDEPENDENT}; give it a fixed seed, and do not "
         "restore its position"
@@ -73,7 +73,7 @@ def describe_own_order(name: str) -> str:
 
 def _streams_of(ledger: DataLedger) -> list[CatalogEntry]:
     """Return the run's streams, newest first."""
-    return [source for source in reversed(ledger.datasets()) if source.rows == ROWS_MAX]
+    return [source for source in reversed(ledger.datasets()) if source.is_stream]
 
 
 def _is_begun(ledger: DataLedger, source: CatalogEntry) -> bool:
@@ -83,13 +83,13 @@ def _is_begun(ledger: DataLedger, source: CatalogEntry) -> bool:
 
 
 def _has_same_batches(source: CatalogEntry, dataset: DataSet) -> bool:
-    if source.layout is None or dataset.layout is None or not _cuts_alike(source.layout, dataset.layout):
+    if source.layout is None or dataset.layout is None or not _has_same_batching(source.layout, dataset.layout):
         return False
     has_same_fields = dict(source.fingerprint).keys() == dict(dataset.fingerprint).keys()
     return has_same_fields and fingerprint_difference(dataset.fingerprint, source.fingerprint) is None
 
 
-def _cuts_alike(layout: StreamLayout, other: StreamLayout) -> bool:
+def _has_same_batching(layout: StreamLayout, other: StreamLayout) -> bool:
     """Compare two layouts without their workers. If those matter, the first batches differ."""
     return layout.ranks == other.ranks and layout.batch_size == other.batch_size
 
