@@ -396,7 +396,12 @@ class LeasedData(Leases):
         self.activate()
 
     def record_step(self) -> None:
-        """Count what the training loop has received, and request more in time."""
+        """Count what the training loop has received, and request more in time.
+
+        Raises:
+            ConfigError: The syncer has refused the data, after the wait for the first lease or in a new session.
+        """
+        self._raise_if_refused()
         self.steps += 1
         if self.rows.dataset_rows:
             self.rows.record_step(self.drawn, time.monotonic_ns())
@@ -511,6 +516,9 @@ class LeasedData(Leases):
         """Send the first leases of new data to the other ranks. Raises ConfigError if the syncer has refused it."""
         if self.send_first is not None:
             self.send_first(self.take_answers()._replace(fault=self.requests.fault), identity)
+        self._raise_if_refused()
+
+    def _raise_if_refused(self) -> None:
         if self.requests.fault is not None:
             raise ConfigError(self.requests.fault)
 

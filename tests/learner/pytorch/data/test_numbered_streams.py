@@ -232,3 +232,14 @@ def test_a_stream_between_the_epochs_over_rows__is_a_validation() -> None:
     site.read(lambda: DataLoader(Numbers(), 4))
     assert site.rows() == [0, 1, 2, 3]
     assert site.leader.rows.loader == 0
+
+
+def test_a_refusal_after_the_first_wait__stops_the_site() -> None:
+    fleet = Fleet()
+    site_with(fleet).rows(30)
+    late = site_with(fleet, 500)
+    late.is_online = False
+    late.step()
+    late.is_online = True
+    with pytest.raises(ConfigError, match="begins with other batches"):
+        late.rows(10)
