@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from atoll.errors import ConfigError
 from atoll.learner.data.streams import NumberedBatches
 from atoll.learner.pytorch.data.numbering import seeded_pass
-from atoll.protocol.data_messages import NEW_DATA
-from atoll.storage.tape.records import SourceLine
+from atoll.protocol.data_messages import NEW_DATA, DataRequest, DataSet, LeaseRequest, Source
+from atoll.storage.tape.records import LeaseLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
 from tests.support.source_kinds import LOADERS, Place
 from tests.support.syncer_bench import restarted
@@ -243,3 +243,14 @@ def test_a_refusal_after_the_first_wait__stops_the_site() -> None:
     late.is_online = True
     with pytest.raises(ConfigError, match="begins with other batches"):
         late.rows(10)
+
+
+@pytest.mark.parametrize("sources", [(), (Source.of_dataset(0, DataSet(1000)),)], ids=["known", "listed"])
+def test_two_wants_for_one_data_set__are_a_protocol_fault(sources: tuple[Source, ...]) -> None:
+    fleet = Fleet()
+    site = Site(fleet, lambda: DataLoader(range(1000), 4))
+    site.step()
+    leases_before = fleet.bench.written(LeaseLine)
+    fleet.bench.receive_from(site.name, DataRequest(9, (LeaseRequest(0, wanted_rows=4),) * 2, sources=sources))
+    assert fleet.bench.written(LeaseLine) == leases_before
+    assert "more than one lease" in str(fleet.bench.written(SessionEndLine))

@@ -55,7 +55,7 @@ class DataLeases:
         ctx = self._ctx
         held = ctx.data.held.get(member.session)
         number = held.number if held else 0
-        fault = _request_fault(message, number)
+        fault = _request_fault(message, number) or _wants_fault(member, message)
         if fault is not None:
             return fault
         if message.number > number:  # This comes first, because a data set that has grown inherits a position.
@@ -183,4 +183,13 @@ def _request_fault(message: DataRequest, number: int) -> str | None:
             return "it listed a data set with files"
     if sum(source.dataset is not None for source in message.sources) > 1:
         return "it listed more than one data set"
+    return None
+
+
+def _wants_fault(member: Member, message: DataRequest) -> str | None:
+    """Return a fault if a request asks for several leases of a data set. All ranks together are its one reader."""
+    sources = message.sources or [own.source for own in member.data.sources.values()]
+    dataset_keys = {source.key for source in sources if source.dataset is not None}
+    if sum(want.key in dataset_keys for want in message.wants) > 1:
+        return "it asked for more than one lease of a data set"
     return None
