@@ -93,13 +93,16 @@ class Site:
         for rank, follower in enumerate(self._followers, 1):
             follower._serve_waiting = partial(serve_waiting, rank)
 
-    def read(self, make: Callable[[], Any]) -> None:
+    def read(self, make: Callable[[], Any], verify: bool | None = None) -> None:
         """Switch to another loader."""
         for loop in self.loops:
             loop.close()
         loaders = [make() for _ in self.orders]
         by_epoch = bool(self.fleet.epochs)
-        self.loops = [order.batches(each, by_epoch=by_epoch) for order, each in zip(self.orders, loaders, strict=True)]
+        self.loops = [
+            order.batches(each, by_epoch=by_epoch, verify=verify)
+            for order, each in zip(self.orders, loaders, strict=True)
+        ]
         if any(getattr(part, "num_workers", 0) for part in chain_of(loaders[0])):
             self.watch_readers()
 

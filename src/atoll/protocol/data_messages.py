@@ -47,8 +47,6 @@ GOLDEN = (5**0.5 - 1) / 2
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
 FIELD_LENGTH_MAX = 40
-NEW_DATA = "ATOLL_NEW_DATA"
-"""Environment variable that lets a learner bring a stream with other batches than the run has read so far."""
 FLOATS = "~"
 """Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 
@@ -110,7 +108,7 @@ class Growth(NamedTuple):
 
 
 class StreamLayout(NamedTuple):
-    """[ranks, workers, batch_size, is_one_way]: the properties that decide which samples are in batch N of a stream."""
+    """[ranks, workers, batch_size, is_one_way, batches]: the properties that decide batch N of a stream."""
 
     ranks: Count
     workers: Count
@@ -118,6 +116,8 @@ class StreamLayout(NamedTuple):
     """Samples in one rank's batch; 0 if the stream makes its own batches."""
     is_one_way: bool = False
     """Whether a pass cannot be read again, because the stream is random or counts its passes in a hidden place."""
+    batches: Count = 0
+    """Length of the loader; 0 if it has none."""
 
 
 class DataSet(NamedTuple):
@@ -141,7 +141,7 @@ class DataSet(NamedTuple):
 
 
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, access, width, dataset]: a source as one learner has it."""
+    """[key, names, probes, readers, weight, shuffles, access, width, dataset, is_indexed_stream]: a learner's source."""
 
     key: Count
     """The learner's number for the source."""
@@ -158,6 +158,8 @@ class Source(NamedTuple):
     """Number of files that a reader reads at once."""
     dataset: DataSet | None = None
     """None for a source of files."""
+    is_indexed_stream: bool = False
+    """Whether the blocks are the rows of a stream that the run may have divided by batches. False skips that check."""
 
     @classmethod
     def of_dataset(cls, key: int, dataset: DataSet) -> Source:

@@ -133,6 +133,8 @@ class LeasedStream:
         self.length = length
         self.names = [names_of(source.labels) for source in files.sources]
         """For each source, the hashes of its files' names."""
+        self.is_indexed_stream = False
+        """See `Source.is_indexed_stream`."""
         self._given_length = length
         self._files = files
         self._seed = seed
@@ -200,7 +202,7 @@ class LeasedStream:
         if isinstance(source, IndexedSource) and self._leases.is_adopted:
             source.order_id = self._leases.order_id
         if self._leases.files is not None:
-            description = _describe(key, source, indices, readers)
+            description = _describe(key, source, indices, readers)._replace(is_indexed_stream=self.is_indexed_stream)
             with self._leases.lock:
                 self._leases.files.open(description, epochs)
                 self._leases.unreadable.open(key, source, self.names[index])

@@ -180,7 +180,8 @@ class Learner(TorchLearner):
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
             verify: By default, Atoll reads a few rows and warns if they differ from another learner's. True makes a
-                mismatch in integers or text an error at the start of the run. False skips the check.
+                mismatch in integers or text an error at the start of the run. False skips the check, and lets a
+                stream that is divided by batches differ from the run's, with a warning.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
 

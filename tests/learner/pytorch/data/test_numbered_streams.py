@@ -15,10 +15,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from atoll.errors import ConfigError
 from atoll.learner.data.streams import NumberedBatches
 from atoll.learner.pytorch.data.numbering import seeded_pass
-from atoll.protocol.data_messages import NEW_DATA, DataRequest, DataSet, LeaseRequest, Source
-from atoll.storage.tape.records import LeaseLine, SessionEndLine, SourceLine
+from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Source
+from atoll.protocol.messages import WASTED
+from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
-from tests.support.source_kinds import LOADERS, Place
+from tests.support.source_kinds import LOADERS, Place, Stream
 from tests.support.syncer_bench import restarted
 
 
@@ -115,18 +116,17 @@ def site_with(fleet: Fleet, first: int = 0) -> Site:
     return Site(fleet, lambda: DataLoader(Numbers(first), 4))
 
 
-def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gone__unless_meant(monkeypatch) -> None:
+def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gone__unless_meant() -> None:
     fleet = Fleet()
     first = site_with(fleet)
     first.rows(30)
     first.kill()
     restarted(fleet.bench)
-    with pytest.raises(ConfigError, match=f"begins with other batches.*do not restore.*{NEW_DATA}=1"):
+    with pytest.raises(ConfigError, match="begins with other batches.*do not restore.*verify=False.*--init"):
         site_with(fleet, 500).step()
-    monkeypatch.setenv(NEW_DATA, "1")
+    monkeypatch.setenv("1")
     assert site_with(fleet, 500).rows() == [500, 501, 502, 503]
     assert "is new to the run" in fleet.notices[-1]
-    monkeypatch.delenv(NEW_DATA)
     assert site_with(fleet, 500).rows()[0] > 503
 
 
@@ -254,3 +254,39 @@ def test_two_wants_for_one_data_set__are_a_protocol_fault(sources: tuple[Source,
     fleet.bench.receive_from(site.name, DataRequest(9, (LeaseRequest(0, wanted_rows=4),) * 2, sources=sources))
     assert fleet.bench.written(LeaseLine) == leases_before
     assert "more than one lease" in str(fleet.bench.written(SessionEndLine))
+
+
+def test_an_indexable_stream__does_not_start_over__if_the_run_has_numbered_its_batches() -> None:
+    fleet = Fleet()
+    first = Site(fleet, lambda: LOADERS["counting stream"](Place()))
+    rows = first.rows(30)
+    first.stop()
+    with pytest.raises(ConfigError, match="to keep the position, wrap"):
+        Site(fleet, lambda: LOADERS["indexable stream"](Place())).step()
+    assert set(rows).isdisjoint(Site(fleet, lambda: LOADERS["counting stream"](Place())).rows(30))
+    unverified = site_with(fleet)
+    unverified.read(lambda: LOADERS["indexable stream"](Place()), verify=False)
+    unverified.step()
+
+
+def test_a_second_stream__may_have_its_own_batch_size__but_the_same_at_all_sites() -> None:
+    fleet = Fleet(2)
+    first, second = site_with(fleet), site_with(fleet)
+    first.rows(5)
+    second.rows(5)
+    first.read(lambda: DataLoader(Numbers(10**6), 8))
+    first.rows(5)
+    second.read(lambda: DataLoader(Numbers(10**6), 2))
+    with pytest.raises(ConfigError, match=r"batch_size=2, but the run with .*batch_size=8"):
+        second.step()
+
+
+def test_a_stream_of_another_length__is_refused() -> None:
+    class Shorter(Stream):
+        def __len__(self) -> int:
+            return 400
+
+    fleet = Fleet(2)
+    Site(fleet, lambda: DataLoader(Stream(Place()), 4)).step()
+    with pytest.raises(ConfigError, match="has 100 batches, but the run's has 1,800"):
+        Site(fleet, lambda: DataLoader(Shorter(Place()), 4)).step()

@@ -18,7 +18,7 @@ import torch
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.streams import END, Numbering, no_batches, set_epoch
+from atoll.learner.data.streams import END, Numbering, batch_count, no_batches, set_epoch
 from atoll.learner.pytorch.data.adapting import fresh_copy
 from atoll.learner.pytorch.data.fingerprint import Field, fields_of, stable_fingerprint
 from atoll.learner.pytorch.data.stream_files import chain_of, copy_around
@@ -147,7 +147,7 @@ def find_numbering(loader: Any, trial: Any, first: BatchChecksums, seed: int, le
 def _layout_of(loader: Any, ranks: int) -> StreamLayout:
     workers = max(getattr(part, "num_workers", 0) for part in chain_of(loader))
     batch_size = getattr(loader, "batch_size", None)
-    return StreamLayout(ranks, workers, batch_size if isinstance(batch_size, int) else 0)
+    return StreamLayout(ranks, workers, batch_size if isinstance(batch_size, int) else 0, batches=batch_count(loader))
 
 
 def _are_same(start: BatchChecksums, other: BatchChecksums) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 import random
 import zlib
 from collections import deque
@@ -18,13 +17,13 @@ from atoll.learner.data.leases import Leases
 from atoll.learner.data.streams import NumberedStream, RepeatedStream, batch_count, no_batches
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
+from atoll.learner.pytorch.data.indexed_stream import RowBlocks
 from atoll.learner.pytorch.data.numbering import copy_loader, find_numbering, read_start, seed_for_rank, seeded_pass
 from atoll.learner.pytorch.data.replay import Replay, rotated
 from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
 from atoll.learner.pytorch.data.stream_files import chain_of, files_of
 from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
-from atoll.protocol.data_messages import NEW_DATA
 from atoll.protocol.messages import Draw
 
 UNDIVIDED = (
@@ -151,8 +150,7 @@ class Streams:
         numbering = find_numbering(loader, trial, start, rank_seed, leases)
         if self._can_reseed(trial):
             return self._reseed(request)
-        may_be_new = request.verify is False or bool(os.environ.get(NEW_DATA))
-        return NumberedStream(loader, numbering, leases, self._seeds.draw(), may_be_new=may_be_new)
+        return NumberedStream(loader, numbering, leases, self._seeds.draw(), may_be_new=request.verify is False)
 
     def _can_reseed(self, loader: Any) -> bool:
         """Return the first rank's verdict. All ranks try, because drawing a batch may be a collective."""
@@ -184,6 +182,7 @@ class Streams:
             return None
         epochs = partial(self._counted_epochs, by_epoch=request.by_epoch)
         stream = LeasedStream(request.loader, files, batch_count(request.loader), self._seeds.draw(), leases, epochs)
+        stream.is_indexed_stream = request.verify is not False and isinstance(files.sources[0], RowBlocks)
         has_same_files = self._leased is not None and self._leased.names == stream.names
         if request.by_epoch and leases.is_divided and not has_same_files:
             return None  # Other files between the epochs of a script are a validation.

@@ -13,7 +13,7 @@ from atoll.method.weighting import Work
 from atoll.protocol.config import STEPS_MAX, RunConfig
 from atoll.protocol.data_messages import DataSet
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
-from atoll.protocol.messages import Outcome, Report
+from atoll.protocol.messages import Draw, Outcome, Report
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.protocol.site_changes import SiteChanges
@@ -189,6 +189,10 @@ class MemberData:
     """Whether the learner's batches may not be a fair sample of the data, as with unshuffled rows."""
     unleased_samples: int = 0
     """Samples that it had read without a lease at its newest request."""
+    listed_sources: set[int] = field(default_factory=set)
+    """Numbers of all sources that the session has listed to this syncer."""
+    draw: Draw | None = None
+    """The order in its newest report, if other learners may read the same samples in another one."""
 
     @property
     def dataset(self) -> DataSet | None:

@@ -21,7 +21,14 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.datasets import DataSets, describe_change
 from atoll.syncer.machine.learners.file_offers import OwnFiles
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.streams import confirm_order, describe_own_order, find_stream, stream_refusal
+from atoll.syncer.machine.learners.streams import (
+    ON_PURPOSE,
+    confirm_order,
+    describe_own_order,
+    find_stream,
+    indexed_stream_refusal,
+    stream_mismatch,
+)
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
@@ -42,7 +49,9 @@ class Sources:
     def register(self, member: Member, message: DataRequest) -> str | None:
         """Find or add each of a learner's sources. Return the reason if the learner must be refused."""
         is_first_request = message.number == 1 and member.session not in self._ctx.data.held
-        refusal = self._compare_with_others(member, message.sources) if is_first_request else None
+        refusal = self._check_stream(member, message.sources)
+        if refusal is None and is_first_request:
+            refusal = self._compare_with_others(member, message.sources)
         if refusal is not None:
             return refusal
         if is_first_request:
@@ -67,6 +76,7 @@ class Sources:
             shuffles = source.shuffles or self._ctx.config.adopt == 1
             bits = self._ctx.data.bits(number)
             member.data.sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
+            member.data.listed_sources.add(number)
         dataset = member.data.dataset
         if dataset is not None and dataset.is_one_way:  # A random stream is another source at each site.
             member.data.identity = dataset.layout
@@ -78,13 +88,29 @@ class Sources:
         )
         return None
 
+    def _check_stream(self, member: Member, sources: Sequence[Source]) -> str | None:
+        """Return a refusal if a learner's stream differs from the run's. With `verify=False`, only warn."""
+        dataset = next((source.dataset for source in sources if source.dataset is not None), None)
+        if dataset is None or dataset.layout is None:
+            return None
+        name = member.session.name
+        mismatch = stream_mismatch(self._ctx.data, name, dataset, member.data.listed_sources)
+        if mismatch is None:
+            return None
+        if dataset.is_strict:
+            return f"{mismatch}. {ON_PURPOSE}"
+        self._ctx.notice(f"{mismatch}. It trains on, because its script passes verify=False", WASTED, (name,))
+        return None
+
     def _compare_with_others(self, member: Member, sources: Sequence[Source]) -> str | None:
         for source in sources:
-            if source.dataset is not None and source.dataset.layout is not None:
-                return stream_refusal(self._ctx.data, member.session.name, source.dataset)
             if source.dataset is not None:
-                return self._datasets.compare_with_others(member, source.dataset)
-        return self._compare_with_founders(member, sources)
+                is_stream = source.dataset.layout is not None
+                return None if is_stream else self._datasets.compare_with_others(member, source.dataset)
+        refusal = self._compare_with_founders(member, sources)
+        if refusal is None and any(source.is_indexed_stream for source in sources):
+            return indexed_stream_refusal(self._ctx.data, member.session.name)
+        return refusal
 
     def _confirm_stream(self, sources: Sequence[Source]) -> None:
         """Record that a new session begins with the batches of a known one-way stream, if it does."""

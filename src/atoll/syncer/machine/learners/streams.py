@@ -5,12 +5,17 @@ The catalog keeps each stream's layout and first batches, so the check also cove
 
 from __future__ import annotations
 
-from atoll.protocol.data_messages import NEW_DATA, DataSet, StreamLayout
+from collections.abc import Collection
+
+from atoll.protocol.data_messages import DataSet, StreamLayout
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.learners.datasets import INDEPENDENT, fingerprint_difference
 
-ON_PURPOSE = f"To begin other data on purpose, set {NEW_DATA}=1"
+ON_PURPOSE = (
+    "To begin other data on purpose, pass verify=False to learner.batches. If a trainer calls that for you, start a new "
+    "run from this one's model with --init"
+)
 
 
 def find_stream(ledger: DataLedger, dataset: DataSet) -> CatalogEntry | None:
@@ -21,34 +26,65 @@ def find_stream(ledger: DataLedger, dataset: DataSet) -> CatalogEntry | None:
     return next(iter(same + unchecked), None)
 
 
-def stream_refusal(ledger: DataLedger, name: str, dataset: DataSet) -> str | None:
-    """Return why a learner must not begin with this stream, if it must not.
+def stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet, own_sources: Collection[int]) -> str | None:
+    """Return how a learner's stream differs from the run's, if samples may repeat because of it.
 
-    A one-way stream may be random, so other batches than the run's are no mistake before `confirm_order`.
+    A script's later stream may have any batches. Only its layout is compared, and not with `own_sources`, which the
+    session has read before.
     """
-    assert dataset.layout is not None
-    if not dataset.is_strict or not dataset.is_first or find_stream(ledger, dataset) is not None:
+    if find_stream(ledger, dataset) is not None:
         return None
-    layouts = [source.layout for source in _streams_of(ledger) if source.layout and _is_begun(ledger, source)]
+    others = [source for source in _begun_streams(ledger) if source.number not in own_sources]
+    mismatch = _layout_mismatch(name, dataset, others)
+    if mismatch is None and dataset.is_first:
+        return _first_stream_mismatch(ledger, name, dataset)
+    return mismatch
+
+
+def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -> str | None:
+    ours = dataset.layout
+    assert ours is not None
+    layouts = [source.layout for source in streams if source.layout]
+    if layouts and not any(_has_same_batching(layout, ours) for layout in layouts):
+        return (
+            f"learner {name} reads its stream with {_describe(ours)}, but the run with {_describe(layouts[0])}, so "
+            "samples would repeat; use the run's numbers, or divide the stream's files with atoll.files"
+        )
+    for source in streams:
+        if source.layout and _has_same_first_batches(source, dataset):
+            return (
+                f"the stream of learner {name} has {ours.batches:,} batches, but the run's has "
+                f"{source.layout.batches:,}, so samples would repeat; give all sites the same files"
+            )
+    return None
+
+
+def _first_stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet) -> str | None:
+    """Compare a script's first stream. A one-way stream may be random, so it may differ before `confirm_order`."""
+    layouts = [source.layout for source in _begun_streams(ledger) if source.layout]
     if not layouts:
         if all(source.is_stream for source in ledger.catalog.values()):
             return None
         return (
             f"the run divides its data by files or rows, but the stream of learner {name} can be divided only by "
-            f"batches; give all sites the same loader and library. {ON_PURPOSE}"
-        )
-    if not any(_has_same_batching(layout, dataset.layout) for layout in layouts):
-        return (
-            f"learner {name} reads its stream with {_describe(dataset.layout)}, but the run with "
-            f"{_describe(layouts[0])}, so samples would repeat; use the run's numbers, or divide the stream's files "
-            f"with atoll.files. {ON_PURPOSE}"
+            "batches; give all sites the same loader and library"
         )
     if dataset.is_one_way and dataset.layout in layouts:
         return None
     return (
         f"the stream of learner {name} begins with other batches than the run's, so samples would repeat; use the same "
-        f"data, seed and num_workers ({layouts[0].workers}) at all sites, and do not restore the loader's position. "
-        f"{ON_PURPOSE}"
+        f"data, seed and num_workers ({layouts[0].workers}) at all sites, and do not restore the loader's position"
+    )
+
+
+def indexed_stream_refusal(ledger: DataLedger, name: str) -> str | None:
+    """Return a refusal if the run has its position only in batch numbers, which do not translate into rows."""
+    has_files = any(not source.rows for source in ledger.catalog.values())
+    if has_files or not _begun_streams(ledger):
+        return None
+    return (
+        f"the run divides its stream by batches, but learner {name} would divide it by rows, and start over; to keep "
+        f"the position, wrap the data set in an IterableDataset without __getitem__. {ON_PURPOSE}"
     )
 
 
@@ -76,6 +112,10 @@ def _streams_of(ledger: DataLedger) -> list[CatalogEntry]:
     return [source for source in reversed(ledger.datasets()) if source.is_stream]
 
 
+def _begun_streams(ledger: DataLedger) -> list[CatalogEntry]:
+    return [source for source in _streams_of(ledger) if _is_begun(ledger, source)]
+
+
 def _is_begun(ledger: DataLedger, source: CatalogEntry) -> bool:
     """Return whether any batch is read or leased. A site that failed before its first step does not bind the run."""
     free = ledger.position(source.number).free.values()
@@ -83,6 +123,11 @@ def _is_begun(ledger: DataLedger, source: CatalogEntry) -> bool:
 
 
 def _has_same_batches(source: CatalogEntry, dataset: DataSet) -> bool:
+    known_lengths = {layout.batches for layout in (source.layout, dataset.layout) if layout and layout.batches}
+    return len(known_lengths) <= 1 and _has_same_first_batches(source, dataset)
+
+
+def _has_same_first_batches(source: CatalogEntry, dataset: DataSet) -> bool:
     if source.layout is None or dataset.layout is None or not _has_same_batching(source.layout, dataset.layout):
         return False
     has_same_fields = dict(source.fingerprint).keys() == dict(dataset.fingerprint).keys()
