@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+import atoll
 from atoll.errors import ConfigError
 from atoll.learner.data.streams import NumberedBatches
 from atoll.learner.pytorch.data.numbering import seeded_pass
@@ -290,3 +291,15 @@ def test_a_stream_of_another_length__is_refused() -> None:
     Site(fleet, lambda: DataLoader(Stream(Place()), 4)).step()
     with pytest.raises(ConfigError, match="has 100 batches, but the run's has 1,800"):
         Site(fleet, lambda: DataLoader(Shorter(Place()), 4)).step()
+
+
+def test_a_stream_over_atoll_files__uses_the_scripts_random_numbers() -> None:
+    class Masks(IterableDataset):
+        def __iter__(self) -> Iterator[int]:
+            return (random.randrange(10**9) for _ in atoll.files(range(100)))
+
+    def read(seed: int) -> list[int]:
+        random.seed(seed)
+        return Site(Fleet(), lambda: DataLoader(Masks(), 1)).rows(5)
+
+    assert set(read(1)[1:]).isdisjoint(read(2))

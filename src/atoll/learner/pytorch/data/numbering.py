@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -67,18 +67,24 @@ def copy_loader(loader: Any) -> Any:
     return copy_around([fresh_copy(part) for part in outer_parts], fresh_copy(dataset))
 
 
-def seeded_pass(loader: Any, number: int = 0, seed: int = 0) -> Iterator[Any]:
-    """Yield one pass, during which the global generators follow from `number` and `seed`."""
+def seeded_pass(
+    loader: Any, number: int = 0, seed: int = 0, until: Callable[[], bool] = lambda: False
+) -> Iterator[Any]:
+    """Yield one pass, during which the global generators follow from `number` and `seed`.
+
+    Once `until` returns True, the rest of the pass uses the script's generators.
+    """
     generators = _OwnGenerators(seed + number)
     with generators:
         set_epoch(loader, number)
         batches = iter(loader)
-    while True:
+    while not until():
         with generators:
             batch = next(batches, END)
         if batch is END:
             return
         yield batch
+    yield from batches
 
 
 class _OwnGenerators:

@@ -160,10 +160,13 @@ class Streams:
         """Return the batches of a first pass, and whether the stream itself uses `atoll.files` or `atoll.Sampler`."""
         leases = self._leases
         rows_before = (leases.rows.dataset_rows, leases.drawn)
-        batches = seeded_pass(loader)
+
+        def uses_leases() -> bool:
+            return bool(leases.feeds.feeds) or (leases.rows.dataset_rows, leases.drawn) != rows_before
+
+        batches = seeded_pass(loader, until=uses_leases)
         first = list(itertools.islice(batches, 1))
-        has_drawn_rows = (leases.rows.dataset_rows, leases.drawn) != rows_before
-        return itertools.chain(first, batches), bool(leases.feeds.feeds) or has_drawn_rows
+        return itertools.chain(first, batches), uses_leases()
 
     def _reseed(self, request: LoopRequest) -> RepeatedStream:
         """Read a stream with this learner's seed. If it has a length, the syncer computes the share of repeats."""
