@@ -209,7 +209,10 @@ class NumberedStream:
             switches = leases.rows.loader
             for index, position in leased_positions(leases, ROWS_MAX, FIRST_BATCHES, prefetched=0):
                 leases.drawn = index + 1
-                yield self._numbered.batch_at(self._advance(position))
+                number = self._advance(position, is_leased=leases.rows.is_leased(index))
+                if number is None:
+                    continue
+                yield self._numbered.batch_at(number)
                 if leases.rows.loader != switches:  # The script has read other data, and returns to this stream.
                     break
 
@@ -224,22 +227,22 @@ class NumberedStream:
         rows.layout = numbering.layout
         rows.strict = not self._may_be_new
 
-    def _advance(self, position: int) -> int:
-        """Return the number of the batch for a position.
+    def _advance(self, position: int, *, is_leased: bool) -> int | None:
+        """Return the number of the batch for a position; None if the learner has already read it without a lease.
 
-        Without a lease, the learner takes the next batch. It does so too while its leases lag behind those batches.
+        Without a lease, the learner takes the next batch.
         """
-        number = self._next_number
-        is_leased = position < ROWS_MAX // 2
-        if is_leased and position < self._last_leased:  # Another learner has left this lease unread.
-            number = position
+        if not is_leased:
+            self._next_number += 1
+            return self._next_number - 1
+        is_step_back = position < self._last_leased  # Another learner has left this lease unread.
+        self._last_leased = position
+        if is_step_back:
             self._note_step_back()
-        elif is_leased:
-            number = max(number, position)
-        if is_leased:
-            self._last_leased = position
-        self._next_number = number + 1
-        return number
+        elif position < self._next_number:
+            return None
+        self._next_number = position + 1
+        return position
 
     def _note_step_back(self) -> None:
         """A one-way stream goes back only in a new session. It then has another order than at the other sites."""

@@ -133,10 +133,17 @@ class SharedRows:
         """
         while index >= self._stop:
             self._extend_without_lease()
+        return self._segment_from(index).positions
+
+    def is_leased(self, index: int) -> bool:
+        """Return whether a row that `at` has returned belongs to a lease."""
+        return self._segment_from(index).piece is not None
+
+    def _segment_from(self, index: int) -> _StreamSegment:
         offset = index - self.received
         for segment in self._segments:
             if offset < len(segment.positions):
-                return segment.positions[offset:]
+                return _StreamSegment(segment.positions[offset:], segment.piece)
             offset -= len(segment.positions)
         raise AssertionError(f"row {index} was received before")
 

@@ -303,3 +303,15 @@ def test_a_stream_over_atoll_files__uses_the_scripts_random_numbers() -> None:
         return Site(Fleet(), lambda: DataLoader(Masks(), 1)).rows(5)
 
     assert set(read(1)[1:]).isdisjoint(read(2))
+
+
+def test_after_an_outage__only_the_unleased_batches_repeat() -> None:
+    fleet = Fleet(2)
+    first, second = (Site(fleet, lambda: DataLoader(Numbers(), 1)) for _ in range(2))
+    rows = first.rows(5) + second.rows(5)
+    first.is_online = False
+    rows += first.rows(60)
+    first.is_online = True
+    for _ in range(300):
+        rows += first.rows() + second.rows()
+    assert 0 < len(rows) - len(set(rows)) <= first.leader.requests.unleased_samples
