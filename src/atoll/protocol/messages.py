@@ -266,14 +266,16 @@ class Hello:
 
 
 class Draw(NamedTuple):
-    """[rows, order, copies]: an order of the shared data. Learners with different orders may read the same samples."""
+    """[rows, order, copies, stream_ranks]: an order of the shared data. Two orders may have the same samples."""
 
     rows: Count
-    """Length of the data set; 0 for a stream."""
+    """Length of the data set; 0 for a stream without one."""
     order: Count
     """A checksum or a seed."""
     copies: Count = 1
     """Number of ranks that each draw from all the data, with a seed of their own."""
+    stream_ranks: Count = 0
+    """Number of ranks that read a stream, whose `rows` may count only one rank's share; 0 for other data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,11 @@ def batch_count(loader: Any) -> int:
         return 0
 
 
+def stream_draw(loader: Any, order: int, ranks: int) -> Draw:
+    """Return an independent order of a stream. The syncer distinguishes streams by the length of their data sets."""
+    return Draw(batch_count(getattr(loader, "dataset", loader)), order, stream_ranks=ranks)
+
+
 def set_epoch(loader: Any, epoch: int) -> None:
     """Call `set_epoch` on a loader's data set and on the loader, where they have it."""
     for part in (getattr(loader, "dataset", ()), loader):
@@ -186,7 +191,7 @@ class NumberedStream:
     ) -> None:
         self.loader = loader
         order = zlib.crc32(repr(numbering.fingerprint).encode())
-        self.draw = Draw(0, order) if numbering.layout.is_one_way else None
+        self.draw = stream_draw(loader, order, leases.ranks) if numbering.layout.is_one_way else None
         self._given_length = batch_count(loader)
         self._numbering = numbering
         self._numbered = NumberedBatches(numbering.open_pass)
@@ -248,4 +253,4 @@ class NumberedStream:
         """A one-way stream goes back only in a new session. It then has another order than at the other sites."""
         if self.draw is not None:
             self._seed += 1
-            self.draw = Draw(0, self._seed)
+            self.draw = self.draw._replace(order=self._seed)

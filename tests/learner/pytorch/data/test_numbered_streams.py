@@ -14,10 +14,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data.streams import NumberedBatches
+from atoll.learner.data.streams import NumberedBatches, stream_draw
 from atoll.learner.pytorch.data.numbering import seeded_pass
 from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Source
-from atoll.protocol.messages import WASTED
+from atoll.protocol.messages import WASTED, Draw, Report
 from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
 from tests.support.source_kinds import LOADERS, Place, Stream
@@ -315,3 +315,28 @@ def test_after_an_outage__only_the_unleased_batches_repeat() -> None:
     for _ in range(300):
         rows += first.rows() + second.rows()
     assert 0 < len(rows) - len(set(rows)) <= first.leader.requests.unleased_samples
+
+
+def report_draw(site: Site, draw: Draw | None, passes: float) -> None:
+    bench = site.fleet.bench
+    bench.receive_from(site.name, Report(bench.counters(1), passes=passes, draw=draw))
+
+
+def test_streams_of_different_lengths__do_not_repeat_each_other() -> None:
+    fleet = Fleet(2)
+    for seed, rows in enumerate([1000, 3000]):
+        report_draw(site_with(fleet), stream_draw(DataLoader(range(rows)), seed, ranks=1), 0.4)
+    assert not fleet.problems
+
+
+@pytest.mark.parametrize("last_draw", [Draw(1000, 1), None])
+def test_repeats__become_a_past_problem__when_the_learners_have_one_order(last_draw: Draw | None) -> None:
+    fleet = Fleet(2)
+    first, second = site_with(fleet), site_with(fleet)
+    report_draw(first, Draw(1000, 1), 0.2)
+    report_draw(second, Draw(1000, 2), 0.2)
+    assert [problem.is_past for problem in fleet.problems] == [False]
+    report_draw(second, last_draw, 0.4)
+    [problem] = fleet.problems
+    assert problem.is_past
+    assert ("10%" if last_draw is None else "13%") in problem.cause

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.streams import NumberedStream, RepeatedStream, batch_count, no_batches
+from atoll.learner.data.streams import NumberedStream, RepeatedStream, batch_count, no_batches, stream_draw
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.learner.pytorch.data.indexed_stream import RowBlocks
@@ -172,7 +172,7 @@ class Streams:
         """Read a stream with this learner's seed. If it has a length, the syncer computes the share of repeats."""
         seed = self._seeds.draw()
         stream = RepeatedStream(request.loader, seed, by_epoch=request.by_epoch)
-        stream.draw = Draw(0, seed)
+        stream.draw = stream_draw(request.loader, seed, self._leases.ranks)
         if not stream.length:
             note_waste(UNDIVIDED)
         return stream

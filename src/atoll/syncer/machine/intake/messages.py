@@ -15,7 +15,7 @@ from atoll.syncer.machine.intake.recipes import Recipes
 from atoll.syncer.machine.learners.differences import Differences
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.fleet_batch import FleetBatch
-from atoll.syncer.machine.learners.independent_draws import record_draw
+from atoll.syncer.machine.learners.independent_draws import record_draw, report_repeats
 from atoll.syncer.machine.learners.leases import DataLeases, record_offsets
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
@@ -122,7 +122,9 @@ class TrainingMessages:
         self._fleet.record_report(member, new_steps)
         member.position.checkpoint_step = report.checkpoint_step
         self._roster.checkpoint_steps.record_report(report.checkpoint_step)
+        member.data.draw = report.draw
         record_draw(self._ctx, report.draw, report.passes - member.position.passes)
+        report_repeats(self._ctx, self._roster)
         self._slots.progress.count_passes(member, report.passes)
         self._slots.count_steps(member, new_steps)
 

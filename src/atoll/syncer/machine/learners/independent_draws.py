@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from atoll.protocol.messages import Draw
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.tape.records import DrawLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.datasets import is_similar_length
+from atoll.syncer.machine.learners.members import Roster
 
 REPEATS_MIN = 0.01
 SAMPLER_REMEDY = (
@@ -28,17 +30,51 @@ STREAM_REMEDY = "use a DataLoader over a map-style data set, or divide the strea
 
 
 def record_draw(ctx: Context, draw: Draw | None, new_passes: float) -> None:
-    """Add a learner's passes to those of its order, and update the run's problem."""
-    if draw is None or new_passes <= 0:
+    """Add a learner's passes to those of its order."""
+    if draw is not None and new_passes > 0:
+        ctx.write(DrawLine(ctx.now_ns, draw, new_passes))
+
+
+def report_repeats(ctx: Context, roster: Roster) -> None:
+    """Update the run's problem, for the data with the most repeats. Data that is still drawn independently is first."""
+    if not ctx.data.draws:
         return
-    ctx.write(DrawLine(ctx.now_ns, draw, new_passes))
-    same_data = {other: passes for other, passes in ctx.data.draws.items() if is_similar_length(other.rows, draw.rows)}
-    share = repeated_share(same_data)
-    problem = None
-    if share >= REPEATS_MIN:
-        cause = f"about {share:.0%} of the samples so far were repeats, because the learners draw them independently"
-        problem = Problem(cause, SAMPLER_REMEDY if draw.rows else STREAM_REMEDY, kind=ProblemKind.REPEATS)
-    ctx.set_problem(ProblemKind.REPEATS, problem)
+    current = {member.data.draw for member in roster.ready() if member.data.draw is not None}
+    one_per_data = {(draw.rows, draw.stream_ranks): draw for draw in ctx.data.draws}.values()
+    found = []
+    for draw in one_per_data:
+        share = repeated_share(
+            {other: passes for other, passes in ctx.data.draws.items() if _is_same_data(other, draw)}
+        )
+        orders = sum(other.copies for other in current if _is_same_data(other, draw))
+        if share >= REPEATS_MIN:
+            found.append(_Repeats(orders > 1, share, draw))
+    ctx.set_problem(ProblemKind.REPEATS, max(found).as_problem() if found else None)
+
+
+class _Repeats(NamedTuple):
+    """The repeats in one data set or stream."""
+
+    is_ongoing: bool
+    share: float
+    draw: Draw
+
+    def as_problem(self) -> Problem:
+        if not self.is_ongoing:
+            cause = f"about {self.share:.0%} of the samples were repeats, in data that the learners drew independently"
+            return Problem(cause, "", kind=ProblemKind.REPEATS)
+        cause = (
+            f"about {self.share:.0%} of the samples so far were repeats, because the learners draw them independently"
+        )
+        return Problem(cause, STREAM_REMEDY if self.draw.stream_ranks else SAMPLER_REMEDY, kind=ProblemKind.REPEATS)
+
+
+def _is_same_data(draw: Draw, other: Draw) -> bool:
+    """Compare the lengths of two orders' data. A stream's length may count all its rows, or one rank's."""
+    if not draw.stream_ranks or not other.stream_ranks:
+        return draw.stream_ranks == other.stream_ranks and is_similar_length(draw.rows, other.rows)
+    has_same_total = is_similar_length(draw.rows * draw.stream_ranks, other.rows * other.stream_ranks)
+    return has_same_total or is_similar_length(draw.rows, other.rows)
 
 
 def repeated_share(draws: Mapping[Draw, float]) -> float:
