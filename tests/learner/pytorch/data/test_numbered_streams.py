@@ -340,3 +340,14 @@ def test_repeats__become_a_past_problem__when_the_learners_have_one_order(last_d
     [problem] = fleet.problems
     assert problem.is_past
     assert ("10%" if last_draw is None else "13%") in problem.cause
+
+
+@pytest.mark.parametrize(("step", "is_random"), [(1, True), (37, False)], ids=["counter", "id"])
+def test_an_equal_field__shows_a_fixed_order__unless_it_only_counts_up(step: int, is_random: bool) -> None:
+    class Unseeded(IterableDataset):
+        def __iter__(self) -> Iterator[dict[str, int]]:
+            return ({"number": index * step % 101, "row": random.SystemRandom().randrange(10**9)} for index in count())
+
+    site = Site(Fleet(), lambda: DataLoader(Unseeded(), 4))
+    site.step()
+    assert site.leader.rows.layout.is_one_way == is_random

@@ -38,6 +38,8 @@ class Field(NamedTuple):
     """Checksum of its exact values."""
     shingles: frozenset[int]
     """Checksums of each pair of adjacent tokens or words, and of a coarse summary of its floats."""
+    first_integer: int = 0
+    """Its first value if that is an integer, which shows whether the field is a counter."""
 
 
 def data_fingerprint(loader: Any) -> Fingerprint:
@@ -129,7 +131,8 @@ def _field(name: Any, value: Any) -> tuple[str, Field]:
     shingles = [*itertools.pairwise([None, *non_floats]), _summarize_floats(floats[np.isfinite(floats)])]
     has_only_floats = bool(values) and not non_floats
     label = f"{FLOATS}{name}" if has_only_floats else str(name)
-    return label[:FIELD_LENGTH_MAX], Field(_checksum(values), frozenset(map(_checksum, shingles)))
+    first_integer = values[0] if values and isinstance(values[0], int) else 0
+    return label[:FIELD_LENGTH_MAX], Field(_checksum(values), frozenset(map(_checksum, shingles)), first_integer)
 
 
 def _summarize_floats(floats: np.ndarray) -> str:

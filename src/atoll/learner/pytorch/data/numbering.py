@@ -159,8 +159,14 @@ def _layout_of(loader: Any, ranks: int) -> StreamLayout:
 def _are_same(start: BatchChecksums, other: BatchChecksums) -> bool:
     """Return whether two starts have the same samples. One field shows that, because others may be augmented."""
     their_columns = _varying_columns(other)
-    has_same_field = any(column == their_columns.get(name) for name, column in _varying_columns(start).items())
-    return has_same_field or start == other
+    same_fields = [name for name, column in _varying_columns(start).items() if column == their_columns.get(name)]
+    return start == other or any(not _counts_up(start, name) for name in same_fields)
+
+
+def _counts_up(start: BatchChecksums, name: str) -> bool:
+    """Return whether a field is a counter. That is equal in any order of the samples, so it identifies nothing."""
+    numbers = [batch[name].first_integer for batch in start]
+    return numbers == sorted(numbers) and numbers[0] < numbers[-1]
 
 
 def _varying_columns(start: BatchChecksums) -> dict[str, list[int]]:
