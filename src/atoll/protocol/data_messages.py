@@ -141,7 +141,7 @@ class DataSet(NamedTuple):
 
 
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, access, width, dataset, is_indexed_stream]: a learner's source."""
+    """[key, names, probes, readers, weight, shuffles, access, width, dataset, is_indexed_stream]: a listed source."""
 
     key: Count
     """The learner's number for the source."""

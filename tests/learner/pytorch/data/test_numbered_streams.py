@@ -17,8 +17,8 @@ from atoll.errors import ConfigError
 from atoll.learner.data.streams import NumberedBatches, stream_draw
 from atoll.learner.pytorch.data.numbering import seeded_pass
 from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Source
-from atoll.protocol.messages import WASTED, Draw, Report
-from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
+from atoll.protocol.messages import Draw, Report
+from atoll.storage.tape.records import LeaseLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
 from tests.support.source_kinds import LOADERS, Place, Stream
 from tests.support.syncer_bench import restarted
@@ -123,10 +123,12 @@ def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gon
     first.rows(30)
     first.kill()
     restarted(fleet.bench)
-    with pytest.raises(ConfigError, match="begins with other batches.*do not restore.*verify=False.*--init"):
+    with pytest.raises(ConfigError, match=r"begins with other batches.*do not restore.*verify=False.*--init"):
         site_with(fleet, 500).step()
-    monkeypatch.setenv("1")
-    assert site_with(fleet, 500).rows() == [500, 501, 502, 503]
+    unverified = site_with(fleet)
+    unverified.read(lambda: DataLoader(Numbers(500), 4), verify=False)
+    assert unverified.rows() == [500, 501, 502, 503]
+    assert any(line.about == WASTED and "verify=False" in line.text for line in fleet.bench.written(NoticeLine))
     assert "is new to the run" in fleet.notices[-1]
     assert site_with(fleet, 500).rows()[0] > 503
 
@@ -264,7 +266,9 @@ def test_an_indexable_stream__does_not_start_over__if_the_run_has_numbered_its_b
     first.stop()
     with pytest.raises(ConfigError, match="to keep the position, wrap"):
         Site(fleet, lambda: LOADERS["indexable stream"](Place())).step()
-    assert set(rows).isdisjoint(Site(fleet, lambda: LOADERS["counting stream"](Place())).rows(30))
+    wrapped = Site(fleet, lambda: LOADERS["counting stream"](Place()))
+    assert set(rows).isdisjoint(wrapped.rows(30))
+    wrapped.stop()
     unverified = site_with(fleet)
     unverified.read(lambda: LOADERS["indexable stream"](Place()), verify=False)
     unverified.step()

@@ -13,8 +13,8 @@ from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.learners.datasets import INDEPENDENT, fingerprint_difference
 
 ON_PURPOSE = (
-    "To begin other data on purpose, pass verify=False to learner.batches. If a trainer calls that for you, start a new "
-    "run from this one's model with --init"
+    "To begin other data on purpose, pass verify=False to learner.batches. If a trainer calls that for you, start a "
+    "new run from this one's model with --init"
 )
 
 
