@@ -141,6 +141,7 @@ class Driver:
         self.termination = Termination()
         self.data = LeasedData(self.settings.order_id, self.client)
         self.data.is_adopted = self.settings.adopt == 1
+        self.data.keeps_range_order = self.settings.keeps_range_order == 1
         self.check_ranks: CheckRanks = no_other_ranks
         self.accumulation: int | None = None
         self.fixed_tokens: int | None = None

@@ -274,6 +274,8 @@ class RunConfig(Method):
     """Switch (0 or 1) to keep the script's batch, optimizer and steps, and the default interval even in short runs."""
     adopt: int = 0
     """Switch (0 or 1) to begin with a checkpoint of plain training, at its position. A fork inherits it."""
+    keeps_range_order: int = 0
+    """Whether Atoll 0.10 adopted the run (0 or 1). Its stored offsets refer to the unshuffled order of a range."""
     first_run_id: str = ""
     """In a fork, the id of the run with which its training began."""
     parent_run_id: str = ""
@@ -496,6 +498,9 @@ class RunConfig(Method):
         missing = [name for name in ("run_id", "fragments", "interval") if name not in values]
         if missing:
             raise ConfigError(f"setting {missing[0]!r} is missing")
+        is_from_0_10 = "first_run_id" in values and "parent_run_id" not in values
+        if is_from_0_10 and values.get("adopt"):
+            values = values | {"keeps_range_order": 1}
         return cls(**values)
 
 

@@ -199,7 +199,7 @@ class LeasedStream:
         indices = {name: file for file, name in enumerate(self.names[index])}
         epochs = self._whole_epochs if index == self._main_source else lambda: 0
         readers = files.ranks * files.workers
-        if isinstance(source, IndexedSource) and self._leases.is_adopted:
+        if isinstance(source, IndexedSource) and self._leases.is_adopted and not self._leases.keeps_range_order:
             source.order_id = self._leases.order_id
         if self._leases.files is not None:
             description = _describe(key, source, indices, readers)._replace(is_indexed_stream=self.is_indexed_stream)

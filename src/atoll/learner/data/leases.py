@@ -92,6 +92,8 @@ class Leases:
     order_id = ""
     is_adopted = False
     """Whether plain training has read the beginning of the script's own order, so that rows must be shuffled."""
+    keeps_range_order = False
+    """See `RunConfig.keeps_range_order`."""
     rank = 0
     """This rank's position among the ranks that read different batches."""
     ranks = 1

@@ -85,6 +85,7 @@ class FollowerRank:
             self._attach(role)
             self.data = FollowerData(self.settings.order_id, role.data_rank, role.data_ranks, self._first_leases)
             self.data.is_adopted = self.settings.adopt == 1
+            self.data.keeps_range_order = self.settings.keeps_range_order == 1
             self.data.choice = prepared.data_choice
             self._follow_orders("parameters")
             self._watch_readers()
