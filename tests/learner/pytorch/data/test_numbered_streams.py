@@ -17,8 +17,8 @@ from atoll.errors import ConfigError
 from atoll.learner.data.streams import NumberedBatches, stream_draw
 from atoll.learner.pytorch.data.numbering import seeded_pass
 from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Source
-from atoll.protocol.messages import Draw, Report
-from atoll.storage.tape.records import LeaseLine, SessionEndLine, SourceLine
+from atoll.protocol.messages import WASTED, Draw, Report
+from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
 from tests.support.source_kinds import LOADERS, Place, Stream
 from tests.support.syncer_bench import restarted
