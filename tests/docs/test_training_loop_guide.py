@@ -15,7 +15,7 @@ import atoll
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.step_values import StepMetrics
 from tests.support.fixed_leases import Reader
-from tests.support.guide_snippets import names
+from tests.support.guide_snippets import names, way_back
 from tests.support.paths import ROOT
 from tests.support.processes.child import Start
 from tests.support.step_values import SCALAR
@@ -29,6 +29,12 @@ def snippet(words: str) -> str:
     """The one that has these words."""
     (found,) = [text for text in SNIPPETS if words in text]
     return found
+
+
+def test_the_way_back_to_torchtitan__gives_it_the_absolute_path_that_it_requires() -> None:
+    config = SimpleNamespace(checkpointer=SimpleNamespace())
+    exec(way_back("a", "r1", "step-7"), {"config": config})
+    assert Path(config.checkpointer.initial_load_path) == Path.cwd() / "outputs/a/checkpoint/r1/step-7"
 
 
 def test_a_loader_that_is_shorter_than_the_run__trains_to_its_end__and_the_file_loads(

@@ -1,4 +1,4 @@
-"""The variables that the snippets of the guides expect."""
+"""Snippets of the guides, and the variables that they expect."""
 
 from __future__ import annotations
 
@@ -6,6 +6,15 @@ from typing import Any
 
 import torch
 from torch import nn
+
+from tests.support.paths import ROOT
+
+
+def way_back(site: str, run_id: str, step_folder: str) -> str:
+    """Return the guide's lines for a return to plain torchtitan, with only their placeholders replaced."""
+    section = (ROOT / "docs/guide/long-runs.md").read_text().partition("## Return to plain torchtitan")[2]
+    snippet = section.partition("```python\n")[2].partition("```")[0]
+    return snippet.replace("NAME", site).replace("RUN_ID", run_id).replace("step-HIGHEST", step_folder)
 
 
 def names() -> dict[str, Any]:

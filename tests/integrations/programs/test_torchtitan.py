@@ -23,6 +23,7 @@ from atoll.launcher.environment import HOOK
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.fake_gpu import CUDA_TORCH, gpu_environ
+from tests.support.guide_snippets import way_back
 from tests.support.launched_runs import merges
 from tests.support.programs import PROGRAMS, skip_unless_installed
 
@@ -314,7 +315,9 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
     run_id = json.loads((tmp_path / "leaving/summary.json").read_text())["run_id"]
     newest = max(tmp_path.glob(f"outputs/a/checkpoint/{run_id}/step-*"), key=lambda path: int(path.name[5:]))
     (tmp_path / "pace").unlink()
-    output_of(titan("staged", ATOLL_JOIN="off", ATOLL_NAME="back", CONTINUE=str(newest), **longer))
+    output_of(
+        titan("staged", ATOLL_JOIN="off", ATOLL_NAME="back", CONTINUE=way_back("a", run_id, newest.name), **longer)
+    )
     [back] = take_steps("back")
     assert back[0]["position"] == pytest.approx(last_steps[-1]["position"], abs=2)
     assert (back[-1]["position"], back[0]["adam_steps"]) == (199, last_steps[0]["adam_steps"] + len(last_steps))

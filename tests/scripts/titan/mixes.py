@@ -33,16 +33,13 @@ def indexed():
 
 
 def staged():
-    """The environment sets the batch, the warm-up, the decay and the checkpoint of plain training to continue."""
+    """The environment sets the batch, the warm-up, the decay and the guide's lines that leave Atoll."""
     config = indexed()
     config.training.num_tokens_per_train_step = int(os.environ["BATCH"])
     config.optim.lr_scheduler.warmup_steps = 10 * 64 // int(os.environ["BATCH"])
     config.optim.lr_scheduler.decay_ratio = float(os.environ["DECAY"])
     if "CONTINUE" in os.environ:
-        config.dump_folder = "back"
-        config.checkpointer.initial_load_path = os.environ["CONTINUE"]
-        config.checkpointer.initial_load_model_only = False
-        config.checkpointer.exclude_from_loading = ["dataloader"]
+        exec(os.environ["CONTINUE"], {"config": config})
     return config
 
 
