@@ -20,6 +20,8 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.directory.operator_requests import ask_to_note, pending_request
 from atoll.storage.tape.records import NoticeLine, Record, RunLine
 from atoll.syncer.machine.events import (
+    Load,
+    Loaded,
     PauseRequested,
     Saved,
     SaveFailed,
@@ -99,6 +101,30 @@ def test_a_model_that_nobody_holds() -> None:
     bench.feed(ShardBack(1))
     bench.pass_ns(6 * S)
     assert "holds the newest model (a); reconnect one, or start any learner" in problem_at(bench, "a")
+
+
+def test_a_lost_checkpoint__names_a_new_run__and_a_restored_one_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = after_one_merge(shards=2)
+    answer = bench.answer
+
+    def lose_files(event: object) -> None:
+        if isinstance(event, Loaded):
+            load = next(action for action in reversed(bench.actions) if isinstance(action, Load))
+            if load.checkpoints:
+                event = Loaded(event.turn, load.checkpoints[-1].name, "missing", unreadable=True)
+        answer(event)
+
+    monkeypatch.setattr(bench, "answer", lose_files)
+    bench.receive_from("a", Leave(Reason(ReasonCode.JOB_ENDED), bench.counters(2), Timings()))
+    bench.feed(ShardLost(1))
+    bench.feed(ShardBack(1))
+    bench.pass_ns(6 * S)
+    assert re.search(r"restore checkpoints/ .* the model is lost: start a new run", headline_of(bench))
+    monkeypatch.undo()
+    bench.hello("new")
+    for _ in range(60):
+        bench.pass_ns(S)
+    assert "holds the newest model" not in headline_of(bench)
 
 
 def test_a_final_checkpoint_that_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:

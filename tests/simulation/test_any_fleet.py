@@ -17,7 +17,7 @@ from atoll.monitor.analysis.summary import fold
 from atoll.protocol.config import STRETCH_MAX
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.tape.records import QuorumLine, SlotLine
+from atoll.storage.tape.records import ProblemsLine, QuorumLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World as UncheckedWorld
 from tests.simulation.helpers import notices
@@ -132,6 +132,16 @@ def test_the_summary__says_if_the_batch_of_the_fleet_is_far_from_the_recipe(site
     line = "the recipe has 240 steps of 6,400 tokens; for a site with 3,200 tokens per step, Atoll multiplies the"
     assert notices(world).count(f"{line} learning rate by 0.79 and the decoupled weight decay by 1.3") == 1
     assert ("stop some sites" in notices(world)) == (sites == 4)
+
+
+def test_a_batch_that_is_too_large__is_healed_by_stopping_sites() -> None:
+    world = recipe_world([LearnerSpec(name=name, tokens=3200) for name in "abcd"], expected=2)
+    world.run_until(lambda: "stop some sites" in notices(world), limit_s=30)
+    assert "--new-recipe --expected-learners N" in notices(world)
+    for learner in world.sessions[2:]:
+        learner.terminate()
+    world.run_until(lambda: not world.records(ProblemsLine)[-1].problems, limit_s=60)
+    assert world.syncer.core.slots.progress.done < 0.9
 
 
 def test_the_schedule__keeps_its_speed_while_the_syncer_is_down() -> None:

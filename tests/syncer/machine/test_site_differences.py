@@ -58,6 +58,7 @@ def test_half_the_learning_rate__is_reported__in_any_phase(schedule: Callable[[i
 def test_a_resumed_learning_rate__is_reported() -> None:
     [text] = notices(lambda _: (0.004, 0.002))
     assert text.startswith("learner a has a learning rate of 0.004, but learner b has 0.002")
+    assert "may have missed an edit, and run `atoll resume RUN --new-recipe`" in text
 
 
 @pytest.mark.parametrize(("rounds", "count"), [(15, 0), (60, 1)])

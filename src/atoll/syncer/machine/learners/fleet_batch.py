@@ -14,7 +14,10 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import RATIO_TOLERANCE, own_batch_of
 
-REMEDY = "stop some sites, or restart them with a smaller microbatch or fewer data-parallel ranks"
+REMEDY = (
+    "stop some sites, or count all of them with `atoll resume RUN --new-recipe --expected-learners N`. A site that "
+    "still exceeds its share needs a smaller microbatch or fewer data-parallel ranks"
+)
 
 
 class FleetBatch:

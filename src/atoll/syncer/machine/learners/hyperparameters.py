@@ -21,16 +21,11 @@ FAR_FACTOR = 1.2
 ROUNDING = 1e-6
 KEYS_MAX = 1024
 NAMED_MAX = 4
-REMEDIES = {
-    ProblemKind.LEARNING_RATE: (
-        "give all scripts the run's rate, and lower it everywhere with `atoll set RUN lr-scale=X`. A resumed "
-        f"checkpoint overrides an edited script, except after {NEW_RECIPE_COMMAND}"
-    ),
-    ProblemKind.OPTIMIZER: (
-        "give all sites the same values, and restart those that you change. A resumed checkpoint overrides an edited "
-        f"script, except after {NEW_RECIPE_COMMAND}"
-    ),
-}
+KINDS = (ProblemKind.LEARNING_RATE, ProblemKind.OPTIMIZER)
+REMEDY = (
+    f"correct the wrong site's config, which may have missed an edit, and run {NEW_RECIPE_COMMAND}. After a mere "
+    "restart, its checkpoint would override the config"
+)
 
 
 class Key(NamedTuple):
@@ -109,7 +104,7 @@ class Hyperparameters:
         """The ranges in this window, by learner."""
         self._gaps: dict[Key, Gap] = {}
         """The gaps in the last window."""
-        self._named: dict[ProblemKind, set[str]] = {kind: set() for kind in REMEDIES}
+        self._named: dict[ProblemKind, set[str]] = {kind: set() for kind in KINDS}
         """The hyperparameters in the current problem of each kind."""
 
     def record(self, learner: str, report: Report) -> None:
@@ -129,14 +124,14 @@ class Hyperparameters:
         has_enough_reports = len(ready & self._ranges.keys()) > 1 or len(ready) == 1
         self._ranges = {}
         changes: dict[ProblemKind, Problem | None] = {}
-        for kind, remedy in REMEDIES.items():
+        for kind in KINDS:
             gaps = {key: gap for key, gap in self._gaps.items() if key.kind is kind}
             lasting = {key: gap for key, gap in gaps.items() if key in earlier and gap.continues(earlier[key])}
             names = {key.name for key in lasting}
             may_last = any(gap.is_steady or gap.ratio > FAR_FACTOR for gap in gaps.values())
             if names and names != self._named[kind]:
                 self._named[kind] = names
-                changes[kind] = Problem(_describe(lasting), remedy, kind=kind)
+                changes[kind] = Problem(_describe(lasting), REMEDY, kind=kind)
             elif not may_last and has_enough_reports:
                 self._named[kind] = set()
                 changes[kind] = None

@@ -190,7 +190,10 @@ class Recovery:
         if names:
             cause += f" ({', '.join(names)})"
         if self._checkpoint is None:
-            remedy = "reconnect one, or restore the run's checkpoints/ from a copy"
+            remedy = (
+                "reconnect one, or restore checkpoints/ on each of the syncer's machines. If neither is possible, "
+                "the model is lost: start a new run, with --init if you have exported or saved a model"
+            )
         else:
             wait_s = ALL_ABSENT_TIMEOUTS * self._ctx.config.liveness_timeout_ns / 1e9
             remedy = (
