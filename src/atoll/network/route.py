@@ -23,7 +23,15 @@ from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 from atoll.errors import SyncerGoneError
 from atoll.network.tunnel import WEBSOCKET_OPTIONS, Stream, TcpStream, WebStream, forward, subprotocols_for
-from atoll.protocol.channel import SHARD_CONNECTED, format_address, is_loopback, is_url, parse_target, shard_target
+from atoll.protocol.channel import (
+    SHARD_CONNECTED,
+    format_address,
+    is_loopback,
+    is_url,
+    parse_target,
+    shard_target,
+    unreachable_remedy,
+)
 from atoll.protocol.tls import CREDENTIALS, NAME, Tls
 
 HOP_S = 8.0
@@ -234,12 +242,12 @@ def _describe_error(error: OSError | UnicodeError) -> str:
 # ------------------------------------------------------------ hops
 
 
-async def open_tcp(host: str, port: int, remedy: str = IS_IT_RUNNING) -> TcpStream:
+async def open_tcp(host: str, port: int, remedy: str | None = None) -> TcpStream:
     """Connect to the first address of `host` that answers. Raises HopError."""
     loop = asyncio.get_running_loop()
     async with _hop(Hop.DNS, f"the name {host} cannot be resolved", "check its spelling, or use an IP address"):
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    async with _hop(Hop.TCP, f"cannot connect to {format_address(host, port)}", remedy):
+    async with _hop(Hop.TCP, f"cannot connect to {format_address(host, port)}", remedy or unreachable_remedy(host)):
         for family, *_, target in found[:-1]:
             with contextlib.suppress(OSError):
                 return await asyncio.wait_for(connect_tcp(family, target), HOP_S / len(found))
@@ -283,10 +291,10 @@ async def _open_through_proxy(proxy: str, host: str, port: int) -> TcpStream:
         raise HopError(Hop.PROXY, error.text) from None
     with contextlib.ExitStack() as on_failure:
         on_failure.enter_context(stream.sock)
-        async with _hop(Hop.PROXY, f"{_proxy_address(url)} did not connect to {target}", IS_IT_RUNNING):
+        async with _hop(Hop.PROXY, f"{_proxy_address(url)} did not connect to {target}", unreachable_remedy(host)):
             status = await _request_tunnel(stream, url, target)
         if status // 100 != 2:
-            remedy = PROXY_REMEDIES.get(status, IS_IT_RUNNING)
+            remedy = PROXY_REMEDIES.get(status, unreachable_remedy(host))
             raise HopError(Hop.PROXY, f"{_proxy_address(url)} did not connect to {target} (HTTP {status}); {remedy}")
         on_failure.pop_all()
     return stream

@@ -162,6 +162,25 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def unreachable_remedy(host: str) -> str:
+    """Return what to check if no syncer answers at `host`."""
+    remedy = "unless the run is over, check that the syncer is running and that its port is open or forwarded"
+    if is_loopback(host):
+        remedy += f". {host} is this machine; if the syncer is on another, restart it with --address HOST"
+    elif _is_private(host):
+        remedy += f". {host} is a private address; for sites in other networks, restart the syncer with --address HOST"
+    else:
+        return f"{remedy} (docs/guide/networks.md)"
+    return f"{remedy}, and copy its new ticket (docs/guide/networks.md)"
+
+
+def _is_private(host: str) -> bool:
+    try:
+        return not ipaddress.ip_address(host).is_global
+    except ValueError:  # It is a name.
+        return False
+
+
 def load_token(environ: Mapping[str, str] = os.environ) -> str:
     """Return the token in ATOLL_CREDENTIALS; empty if there is none. Raises ConfigError if it cannot be sent."""
     token = read_credential("token", environ).decode(errors="replace").strip()

@@ -24,7 +24,7 @@ import msgspec
 
 from atoll.common.bucket import Location
 from atoll.errors import ConfigError, JoinError
-from atoll.protocol.channel import addresses_in, check_text, is_url, load_token, parse_target
+from atoll.protocol.channel import addresses_in, check_text, is_url, load_token, parse_target, unreachable_remedy
 from atoll.protocol.sites import OWNER, site_of_token
 from atoll.protocol.tls import Tls, load_tls
 
@@ -159,6 +159,16 @@ def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> s
     if WITHOUT_PREFIX.fullmatch(source):
         return PREFIX + source
     raise _damaged(source)
+
+
+def describe_silent_syncer(source: str) -> str:
+    """Return a line for a wait in which the syncer at `source` has not answered yet, with what to check."""
+    try:
+        address = access_to(source).address
+        host, _ = parse_target(addresses_in(address)[0])
+    except (ConfigError, JoinError) as error:
+        return f"waiting for the syncer: {error}"
+    return f"waiting for the syncer at {address}; {unreachable_remedy(host)}"
 
 
 def access_to(source: str, environ: Mapping[str, str] = os.environ) -> Access:

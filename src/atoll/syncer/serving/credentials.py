@@ -6,15 +6,18 @@ valid when the syncer restarts or moves to another host.
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import secrets
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
+
+import psutil
 
 from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location, local_folder
@@ -29,6 +32,8 @@ TOKEN_BYTES = 18
 VALID_DAYS = 3650
 CLOCK_SKEW_DAYS = 365
 """A learner whose clock is wrong by this much can still join."""
+INTERNAL_INTERFACES = ("docker", "br-", "veth", "virbr", "lxcbr", "lxdbr", "podman", "cni", "flannel", "cali", "kube")
+"""Name prefixes of the interfaces that lead only to this machine's containers and virtual machines."""
 ANYWHERE = ("0.0.0.0", "::")
 
 
@@ -152,11 +157,24 @@ def local_host(host: str) -> str:
 
 
 def _outward_address() -> str:
-    """Return this machine's address on its default route. No packet is sent."""
+    """Return this machine's address on its default route, or else on another interface. No packet is sent."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             # This address is reserved for documentation, so it is never on a local network.
             probe.connect(("192.0.2.1", 9))
             return str(probe.getsockname()[0])
         except OSError:
-            return "127.0.0.1"
+            return next(_interface_addresses(), "127.0.0.1")
+
+
+def _interface_addresses() -> Iterator[str]:
+    """Yield the IPv4 addresses of the working interfaces that may lead to other machines."""
+    working = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    for name, addresses in psutil.net_if_addrs().items():
+        if name not in working or name.startswith(INTERNAL_INTERFACES):
+            continue
+        for entry in addresses:
+            if entry.family == socket.AF_INET:
+                address = ipaddress.ip_address(entry.address)
+                if not address.is_loopback and not address.is_link_local:
+                    yield entry.address
