@@ -188,7 +188,7 @@ def test_refusals(start, tmp_path, monkeypatch) -> None:
 def test_join__with_nobody_there__names_the_address(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.learner.process.connection.QUIET_S", 0.0)
+    monkeypatch.setattr("atoll.learner.process.connection.REPORT_WAIT_AFTER_S", 0.0)
     began = time.monotonic()
     with pytest.raises(JoinError, match=r"no syncer answers at 127\.0\.0\.1:9\. "):
         atoll.join(*small_model(), address="127.0.0.1:9", name="a", timeout_s=1.5)

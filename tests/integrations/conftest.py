@@ -38,7 +38,8 @@ def run(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callab
         syncer = start("syncer", run_dir=str(tmp_path / directory), settings=settings, awaits_restart=awaits_restart)
         monkeypatch.setenv("ATOLL_JOIN", address_of(syncer))
         monkeypatch.setenv("ATOLL_NAME", "a")
-        monkeypatch.setattr("atoll.learner.process.connection.QUIET_S", 60.0)  # a slow start would log a warning
+        for module in ("learner.process.connection", "common.wait_notice"):  # a slow start would log a warning
+            monkeypatch.setattr(f"atoll.{module}.REPORT_WAIT_AFTER_S", 60.0)
 
     return begin
 

@@ -271,7 +271,7 @@ def test_reclaim__names_a_learner_that_stays__whatever_its_xdg_state_home(tmp_pa
     monkeypatch.setenv("HOME", str(tmp_path))
     with subprocess.Popen(["sleep", "100"], env=os.environ | {RECLAIM_FILE: str(reclaim_file())}) as learner:
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
-        monkeypatch.setattr(reclaim, "REPORT_AFTER_S", 0)
+        monkeypatch.setattr(reclaim, "REPORT_WAIT_AFTER_S", 0)
         monkeypatch.setattr(reclaim, "time", SimpleNamespace(monotonic=float, sleep=lambda _: learner.kill()))
         try:
             wait_for(borrowing_processes, "the learner", of=learner, deadline_s=10)

@@ -16,7 +16,7 @@ from atoll.syncer.options import Listening
 
 def test_one_launcher_has_the_directory(tmp_path: Path) -> None:
     claim = claim_run(tmp_path / "run")
-    with pytest.raises(RunError, match="is already running; watch it with"):
+    with pytest.raises(RunError, match=r"is already running; watch it with .* first end its `atoll run` with Ctrl-C"):
         claim_run(tmp_path / "run")
     os.close(claim)
     os.close(claim_run(tmp_path / "run"))

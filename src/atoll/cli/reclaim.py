@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 from atoll.cli.arguments import command
 from atoll.common.options import option
+from atoll.common.wait_notice import REPORT_WAIT_AFTER_S
 from atoll.launcher.idle.reclaim import borrowing_processes, reclaim_file
 
 POLL_S = 0.1
-REPORT_AFTER_S = 12.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,7 +37,7 @@ def main(options: Reclaim) -> int:
         return 0
     file.parent.mkdir(parents=True, exist_ok=True)
     file.touch()
-    report_at_s = time.monotonic() + REPORT_AFTER_S
+    report_at_s = time.monotonic() + REPORT_WAIT_AFTER_S
     while processes := borrowing_processes():
         if time.monotonic() >= report_at_s:
             report_at_s = math.inf

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -17,6 +19,7 @@ from atoll.cli.run_end import report_failures
 from atoll.cli.run_options import Run, runnable
 from atoll.cli.run_start import start_run
 from atoll.common.bucket import BucketPath, Location
+from atoll.common.disk_space import FULL_ERRORS, check_writable, temporary_folder
 from atoll.errors import ConfigError
 from atoll.launcher.environment import sharing_notice
 from atoll.launcher.idle.lender import Lender, borrowed_environment, check_idle_options, probe_for
@@ -31,6 +34,7 @@ from atoll.storage.directory.run_directory import (
     owner_of,
 )
 
+UNWRITABLE_ERRORS = (*FULL_ERRORS, errno.EROFS, errno.EACCES)
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
@@ -119,6 +123,7 @@ def join_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
     variables = options.script_variables()
     if options.when_idle:
         variables |= borrowed_environment(options.pause_timeout_s)
+    folder = create_log_folder(folder)
     processes = Processes(run_dir=folder, environ=environ)
     scripts = processes.scripts(command, names, options.pause_timeout_s, variables, options.hang_timeout_s)
     lender = None
@@ -138,7 +143,6 @@ def join_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
         show=console.show,
         lender=lender,
     )
-    (folder / "logs").mkdir(parents=True, exist_ok=True)
     console.show(f"{', '.join(names)} {plan}; logs are in {folder / 'logs'}")
     exit_status = run.run()
     return report_failures(run.failures, exit_status, "merged work is safe with the run's syncer")
@@ -163,6 +167,21 @@ def folder_for_logs(run_dir: Location) -> Path:
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
     return run_dir
+
+
+def create_log_folder(folder: Path) -> Path:
+    """Create `folder`/logs and return `folder`, or a temporary one if it is full or read-only."""
+    try:
+        (folder / "logs").mkdir(parents=True, exist_ok=True)
+        check_writable(folder / "logs")
+    except OSError as error:
+        if error.errno not in UNWRITABLE_ERRORS:
+            raise
+        substitute = Path(tempfile.mkdtemp(prefix="atoll-", dir=temporary_folder()))
+        (substitute / "logs").mkdir()
+        warn(f"{folder} cannot hold logs ({error.strerror}), so they go to {substitute}; choose a folder with --run")
+        return substitute
+    return folder
 
 
 def checked_ticket() -> str:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
+import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -24,6 +25,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, NamedTuple
 
+from atoll.common.wait_notice import reporting_wait
 from atoll.errors import SCHEME, ConfigError, RunError, is_installed
 
 CREDENTIALS = {
@@ -96,6 +98,14 @@ def _store(root: str) -> Any:
     return from_url(root, retry_config=retries, client_options=client)
 
 
+@cache
+def _warn_of_slow_store(bucket: str) -> None:
+    """Warn once for each bucket."""
+    logging.getLogger("atoll").warning(
+        "waiting for bucket %s, which is slow or unreachable; if this lasts, check its endpoint and the network", bucket
+    )
+
+
 def _describe_failure(error: Exception) -> str:
     """Describe a failed request by its error code only. The full text can hold signed requests and key IDs."""
     matches = ERROR_CODE.findall(str(error))
@@ -157,7 +167,7 @@ class BucketPath:
         end a standby syncer.
         """
         try:
-            with self._client() as store:
+            with self._client() as store, reporting_wait(lambda: _warn_of_slow_store(self.bucket)):
                 return read(store)
         except BlockingIOError as error:
             if not retries or not re.search("403|AccessDenied", str(error.strerror)):

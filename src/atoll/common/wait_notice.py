@@ -1,8 +1,33 @@
-"""Explains a wait that has no time limit."""
+"""Explains a wait to the user."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+REPORT_WAIT_AFTER_S = 4.0
+"""Seconds after which any wait is reported, so that its line appears within five."""
+
+_logger = logging.getLogger("atoll")
+
+
+@contextmanager
+def reporting_wait(report: Callable[[], None]) -> Iterator[None]:
+    """Call `report` once, from another thread, if the block takes longer than REPORT_WAIT_AFTER_S."""
+    timer = threading.Timer(REPORT_WAIT_AFTER_S, report)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def logging_wait(text: str) -> AbstractContextManager[None]:
+    """Log `text` as a warning if the block takes longer than REPORT_WAIT_AFTER_S."""
+    return reporting_wait(lambda: _logger.warning("%s", text))
 
 
 class WaitNotice:

@@ -12,11 +12,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from atoll.common.disk_space import describe_full_disk, reserve_space
 from atoll.common.script_events import EventReader, events_file_of
 from atoll.launcher import crash_log, keeper
 
 EXIT_SIGNAL = 128
 """A process that a signal has ended has this exit status, plus the number of the signal."""
+EVENTS_BYTES = 262_144
+"""Disk space reserved for the events of one start, so that a command can report its end on a full disk."""
 EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Any other fatal signal, such as SIGSEGV, is the command's own crash."""
 
@@ -94,6 +97,7 @@ class Child:
         self.kill_reason = None
         self.events.clear()
         with open_log(self.log) as log:
+            reserve_space(self.events.path, EVENTS_BYTES)
             self._log_start_bytes = log.tell()
             self._process, self._keeper_pipe = start_under_keeper(
                 self.command, self.grace_s, stdout=log, stderr=log, env=self.environ
@@ -197,6 +201,9 @@ class Child:
         status = self.exit_status or 0
         if status > EXIT_SIGNAL:
             return f"killed by {signal_name(status - EXIT_SIGNAL)}" if self.kill_reason is None else self.kill_reason
+        full_log_disk = describe_full_disk(self.log.parent)
+        if full_log_disk is not None:  # The log lacks the error, and its last line would mislead.
+            return f"exit status {status}, while {full_log_disk}"
         error = self.last_error()
         killed_rank = crash_log.KILLED_RANK.search(error)
         if killed_rank is not None:
@@ -205,6 +212,9 @@ class Child:
             ending = f"exit status {status}: {error}"
         else:
             ending = f"exit status {status}"
+        full_disk = describe_full_disk(Path())
+        if full_disk is not None:  # The error of torch.save, for example, does not say so.
+            ending += f", while {full_disk}"
         return ending if self.kill_reason is None else f"{self.kill_reason}; here, {ending}"
 
     def restart_text(self, how_it_ended: str, delay_s: float) -> str:

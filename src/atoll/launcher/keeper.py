@@ -6,6 +6,8 @@
 the subreaper of everything below it, so orphans become its children, and it ends them when the command has ended. The
 launcher holds the other end of PIPE: if that closes, however the launcher died, the keeper ends the command too.
 
+If its output is a log file, the keeper writes that for the command, so that a full disk cannot make `print` fail.
+
 It imports only the standard library, because one keeper runs beside every process.
 """
 
@@ -15,7 +17,9 @@ import json
 import os
 import select
 import signal
+import stat
 import sys
+import threading
 import time
 
 PR_SET_PDEATHSIG = 1
@@ -27,6 +31,9 @@ ABANDONED_S = 10.0
 POLL_S = 0.05
 UPLOAD_POLL_S = 0.01
 """A wrapper must get its signal before the learner exits, or it would start its next command."""
+PIPE_BYTES = 65_536
+STDOUT = 1
+STDERR = 2
 EVENTS_FILE = "ATOLL_EVENTS_FILE"
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "busybox")
 UPLOADER = b"atoll-upload\n"
@@ -130,13 +137,47 @@ def reap() -> dict[int, int]:
     return ended
 
 
-def start(command: list[str]) -> int:
+class LogRelay:
+    """Copies the command's output from a pipe to the log, and drops what cannot be written."""
+
+    def __init__(self) -> None:
+        self._output, self._command_end = os.pipe()
+        self._stop_request, self._stop_end = os.pipe()
+        self._thread = threading.Thread(target=self._copy_until_stopped, daemon=True)
+
+    def redirect_output(self) -> None:
+        """In the command's process, replace the log with the pipe. Any other output, such as a terminal, stays."""
+        is_log = stat.S_ISREG(os.fstat(STDOUT).st_mode) and os.path.sameopenfile(STDOUT, STDERR)
+        if is_log:
+            os.dup2(self._command_end, STDOUT)
+            os.dup2(self._command_end, STDERR)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def finish(self) -> None:
+        """Copy the remaining output. The pipe may never close, because an agent can outlive the command."""
+        os.close(self._stop_end)
+        self._thread.join()
+
+    def _copy_until_stopped(self) -> None:
+        while True:
+            readable, _, _ = select.select([self._output, self._stop_request], [], [])
+            if self._output not in readable:
+                return
+            data = os.read(self._output, PIPE_BYTES)
+            with contextlib.suppress(OSError):
+                os.write(STDOUT, data)
+
+
+def start(command: list[str], relay: LogRelay) -> int:
     """Start the command and return its PID."""
     keeper = os.getpid()
     pid = os.fork()
     if pid:
         return pid
     die_with_parent(keeper)
+    relay.redirect_output()
     try:
         os.execvp(command[0], command)
     except OSError as error:
@@ -280,11 +321,13 @@ def is_shell(pid: int) -> bool:
 def main(pipe: int, grace_s: float, command: list[str]) -> int:
     """Return the exit status of the command, or 128 plus the number of the signal that ended it."""
     become_subreaper()
-    child = start(command)
+    relay = LogRelay()
+    child = start(command, relay)
     signal_pipe = _open_signal_pipe()
     shutdown = GracefulShutdown(child, grace_s)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda number, frame: shutdown.request(number))
+    relay.start()
     watched = [signal_pipe, pipe]
     kill_at_s = None
     while child not in (ended := reap()):
@@ -301,6 +344,7 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
             kill_at_s = shutdown.deadline_s
     shutdown.wait_for_orphans()
     end_descendants(REST_S)
+    relay.finish()
     return shell_status(ended[child])
 
 

@@ -19,9 +19,11 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 
+from atoll.common.disk_space import describe_full_disk
 from atoll.common.script_events import Ending
 from atoll.common.stdio import ending_signals
 from atoll.common.units import duration
+from atoll.common.wait_notice import REPORT_WAIT_AFTER_S, WaitNotice
 from atoll.errors import RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import EXIT_SIGNAL, Child, modified_ns
@@ -43,8 +45,6 @@ SYNCER_TRIES = 3
 """Restarts of a syncer that has exited with an error message. A port, for example, may be free again."""
 TRACKER_GRACE_S = 30.0
 """Time that the tracker has to send its last metrics."""
-EXPLAIN_WAIT_AFTER_S = 30.0
-"""Time after which the launcher prints that it waits for the syncer to start, or for the run to end."""
 EXIT_OVER = 0
 EXIT_FAILED = 1
 EXIT_BAD_INPUT = 2
@@ -94,6 +94,7 @@ class LocalRun:
     _serve_others_until_s: float | None = None
 
     def __post_init__(self) -> None:
+        self._disk_notice = WaitNotice(self.show)
         self._orphans = Orphans(self._started_pids)
         self._supervisor = ScriptSupervisor(
             self.scripts,
@@ -150,11 +151,11 @@ class LocalRun:
 
     def _wait_until_listening(self, syncer: Child, previous_listening_ns: int | None) -> None:
         """Wait until the syncer has published its address, or reported another role. Raises RunError if it exits."""
-        explain_at_s = time.monotonic() + EXPLAIN_WAIT_AFTER_S
+        explain_at_s = time.monotonic() + REPORT_WAIT_AFTER_S
         while modified_ns(self.run_dir / LISTENING_FILE) == previous_listening_ns and not self._signals.count:
             if time.monotonic() >= explain_at_s:
                 explain_at_s = math.inf
-                self.show(f"the syncer has not started yet; check the run's store and {syncer.log}, or press Ctrl-C")
+                self.show(f"the syncer has not started yet; if this lasts, check the run's store and {syncer.log}")
             if self._show_syncer_messages():
                 return
             exit_status = syncer.exit_status
@@ -218,8 +219,16 @@ class LocalRun:
         if not self._is_run_dir_gone:
             register(self.run_dir, {LAUNCHER: os.getpid()} | {child.name: child.pid for child in self._children})
             self._supervisor.warn_of_unjoined()  # This needs the scripts' events in the run's folder.
+            self._warn_of_full_disk()
         elif not was_gone:
             self.show(f"{gone_text(self.run_dir)}; the run continues when it comes back")
+
+    def _warn_of_full_disk(self) -> None:
+        full_disk = describe_full_disk(self.run_dir)
+        if full_disk is None:
+            self._disk_notice.clear()
+        else:
+            self._disk_notice.show(f"{full_disk}, so logs are dropped and saving there fails; free some space")
 
     def _poll_syncer(self, syncer: Child) -> int | None:
         exit_status = syncer.exit_status
@@ -310,12 +319,12 @@ class LocalRun:
 
     def _explain_long_wait(self) -> None:
         if self._explain_wait_at_s is None:
-            self._explain_wait_at_s = time.monotonic() + EXPLAIN_WAIT_AFTER_S
+            self._explain_wait_at_s = time.monotonic() + REPORT_WAIT_AFTER_S
         if time.monotonic() > self._explain_wait_at_s:
             self._explain_wait_at_s = math.inf
             self.show(
-                "all scripts here have ended, but the run waits for other learners; Ctrl-C pauses it, and "
-                "`atoll stop RUN` ends it"
+                "all scripts here have ended, but the run waits for other learners or for its last save; Ctrl-C pauses "
+                "it, and `atoll stop RUN` ends it"
             )
 
     def _wait_for_scripts_after_run(self) -> None:

@@ -5,12 +5,11 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
-import tempfile
 from collections.abc import Callable
-from pathlib import Path
 
 from atoll.common.atomic_files import is_vacant
 from atoll.common.bucket import BucketPath, Location, local_folder
+from atoll.common.disk_space import temporary_folder
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import parse_address
@@ -49,7 +48,10 @@ def claim_run(run: Location) -> int:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         os.close(fd)
-        raise RunError(f"run {run} is already running; watch it with: atoll status {run} --follow") from None
+        raise RunError(
+            f"run {run} is already running; watch it with `atoll status {run} --follow`, or to restart it, first end "
+            "its `atoll run` with Ctrl-C"
+        ) from None
     except OSError:
         pass  # the file system has no locks, but the syncer still notices a second one
     return fd
@@ -93,7 +95,7 @@ def _default_address(run: Location, on_new_port: Callable[[str], None] | None) -
 
 def _reserve(host: str, port: int) -> bool:
     """Return whether this run may use the port: it is free, and no other run is about to open it."""
-    path = Path(tempfile.gettempdir()) / f"atoll-port-{port}"
+    path = temporary_folder() / f"atoll-port-{port}"
     try:
         if not path.exists():  # an existing file may belong to another user
             path.touch(0o644)

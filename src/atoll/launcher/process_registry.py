@@ -36,13 +36,15 @@ class ProcessIdentity(msgspec.Struct, frozen=True):
     host: str
     boot: str
     """ID of the machine's current boot and of the PID namespace."""
+    folder: str = ""
+    """Real path of the run's folder. A copy of the folder has no processes, although it has this file."""
 
     @property
     def is_alive(self) -> bool:
-        return self == identify(self.pid)
+        return self == identify(self.pid, self.folder)
 
 
-def identify(pid: int) -> ProcessIdentity | None:
+def identify(pid: int, folder: str = "") -> ProcessIdentity | None:
     """Return the identity of a process; None if it has ended or the system has no /proc."""
     try:
         # The process name, in brackets, may contain any character.
@@ -50,7 +52,7 @@ def identify(pid: int) -> ProcessIdentity | None:
         stat_fields = after_name.split()
         if stat_fields[0] in ZOMBIE_STATES:
             return None
-        return ProcessIdentity(pid, int(stat_fields[START_TIME_INDEX]), socket.gethostname(), _boot_id())
+        return ProcessIdentity(pid, int(stat_fields[START_TIME_INDEX]), socket.gethostname(), _boot_id(), folder)
     except OSError:
         return None
 
@@ -61,9 +63,13 @@ def _boot_id() -> str:
     return f"{(PROC / 'sys/kernel/random/boot_id').read_text().strip()} {os.readlink(PROC / 'self/ns/pid')}"
 
 
+def _real_folder(run_dir: Location) -> str:
+    return os.fsencode(os.path.realpath(local_folder(run_dir))).decode(errors="replace")
+
+
 def register(run_dir: Location, pids: Mapping[str, int | None]) -> None:
     """Write the processes that are running to processes.json. On a full disk the file stays as it is."""
-    found = {name: identify(pid) for name, pid in pids.items() if pid is not None}
+    found = {name: identify(pid, _real_folder(run_dir)) for name, pid in pids.items() if pid is not None}
     living = {name: identity for name, identity in found.items() if identity is not None}
     if living != registered(run_dir):
         with contextlib.suppress(OSError):
@@ -106,10 +112,10 @@ def read_listening(run_dir: Location) -> Listening | None:
 
 
 def registered(run_dir: Location) -> dict[str, ProcessIdentity]:
-    """Return the processes in processes.json; none if it is missing or has another format."""
+    """Return the processes in processes.json; none if it is missing, was copied, or has another format."""
     try:
-        return msgspec.json.decode(
-            (local_folder(run_dir) / REGISTRY_FILE).read_bytes(), type=dict[str, ProcessIdentity]
-        )
+        data = (local_folder(run_dir) / REGISTRY_FILE).read_bytes()
+        processes = msgspec.json.decode(data, type=dict[str, ProcessIdentity])
     except (OSError, msgspec.DecodeError):
         return {}
+    return {name: process for name, process in processes.items() if process.folder == _real_folder(run_dir)}

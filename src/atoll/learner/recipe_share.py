@@ -5,6 +5,7 @@ A program that needs its share to build the model calls `fetch_share`. For a loo
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 from collections.abc import Callable
@@ -15,7 +16,9 @@ import msgspec
 
 from atoll.common.limits import COUNT_MAX
 from atoll.common.python_process import python_command
+from atoll.common.script_events import report_warning
 from atoll.common.script_state import shares_data
+from atoll.common.wait_notice import logging_wait
 from atoll.errors import ConfigError, RefusedError, SyncerGoneError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.endings import report_failed_join
@@ -24,7 +27,7 @@ from atoll.method.token_units import UNITS_FACTOR
 from atoll.protocol.config import NO_LENGTH, Length, check_between
 from atoll.protocol.declared_recipe import KEEP_BATCH, DeclaredRecipe, OptionsAnswer, RecipeOptions
 from atoll.protocol.plan import in_tokens
-from atoll.protocol.ticket import source_of
+from atoll.protocol.ticket import describe_silent_syncer, source_of
 
 QUERY_MODULE = "atoll.monitor.remote.options_query"
 QUERY_TIMEOUT_S = 60.0
@@ -167,7 +170,9 @@ def _options_in(answer_json: bytes) -> RecipeOptions:
 def _query_syncer(source: str, timeout_s: float) -> bytes:
     """Return an `OptionsAnswer` as JSON. This never raises, because the other ranks wait for the result."""
     command = python_command(QUERY_MODULE, str(timeout_s))
+    logging.getLogger("atoll").addFilter(report_warning)  # A large program comes here before `atoll.join` adds it.
     try:
-        return subprocess.check_output(command, input=os.fsencode(source)).splitlines()[-1]
+        with logging_wait(describe_silent_syncer(source)):
+            return subprocess.check_output(command, input=os.fsencode(source)).splitlines()[-1]
     except (OSError, subprocess.CalledProcessError):
         return msgspec.json.encode(OptionsAnswer(outage="the query for the run's options has crashed; see the log"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from atoll.common.bucket import Location
+from atoll.common.disk_space import temporary_folder
 from atoll.common.script_events import own_events_file
 from atoll.errors import AtollError
 from atoll.learner.action_executor import ActionExecutor
@@ -61,7 +61,7 @@ def _folders() -> Iterator[Path]:
     if events_file is not None:
         yield events_file.parent.parent
     yield Path(os.path.abspath(os.curdir))
-    yield Path(tempfile.gettempdir())
+    yield temporary_folder()
 
 
 def _save(file: Path, layout: Layout, connection: Connection, executor: ActionExecutor) -> Location:

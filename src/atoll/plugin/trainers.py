@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.common.script_events import EVENTS_FILE, NOT_ON_THE_TAPE, report_warning
+from atoll.common.wait_notice import logging_wait
 from atoll.errors import AtollError, ConfigError, DivergedError
 from atoll.learner.initial_weights import declare_weights, missing_weights
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
@@ -62,7 +63,8 @@ def one_writer(folder: Path | None) -> Iterator[None]:
                 folder.mkdir(parents=True, exist_ok=True)
                 descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
                 stack.callback(os.close, descriptor)
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
+                with logging_wait(f"waiting for another learner of this machine, which writes to {folder}"):
+                    fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
 
 

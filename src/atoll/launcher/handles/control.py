@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from atoll.common.bucket import poll_s
 from atoll.common.thread_pool import in_background
+from atoll.common.wait_notice import logging_wait
 from atoll.errors import RunError
 from atoll.launcher.handles.stored_run import POLL_S, StoredRun
 from atoll.launcher.processes import atoll_command
@@ -95,11 +96,12 @@ def request_changes(run: StoredRun, changes: dict[str, int | float]) -> Settings
     reader = TapeReader(run.tape, first=-1)
     request = ask_to_change(run.location, changes)
     deadline_s = time.monotonic() + RESPONSE_TIMEOUT_S
-    while time.monotonic() < deadline_s:
-        for entry in reader.entries():
-            if isinstance(entry.record, SettingsLine) and entry.record.request == request.name:
-                return entry.record
-        time.sleep(poll_s(run.location, POLL_S))
+    with logging_wait(f"the syncer of run {run.location} has not responded; waiting up to {RESPONSE_TIMEOUT_S:.0f} s"):
+        while time.monotonic() < deadline_s:
+            for entry in reader.entries():
+                if isinstance(entry.record, SettingsLine) and entry.record.request == request.name:
+                    return entry.record
+            time.sleep(poll_s(run.location, POLL_S))
     remove_request(run.location)
     raise RunError(
         f"the syncer of run {run.location} did not respond in {RESPONSE_TIMEOUT_S:.0f} s; nothing changed; repeat "

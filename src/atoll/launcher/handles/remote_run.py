@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from atoll.common.wait_notice import logging_wait
 from atoll.errors import SyncerGoneError
 from atoll.launcher.handles.following import ModelRequest, Reading, RunActivity
 from atoll.monitor.analysis.status import RunStatus
+from atoll.protocol.ticket import describe_silent_syncer
 
 
 class RemoteRun:
@@ -20,13 +22,18 @@ class RemoteRun:
         """Ask the syncer for the status. Raises JoinError."""
         from atoll.monitor.remote.remote_status import RemoteStatus
 
-        return RemoteStatus(self.source).read()
+        with logging_wait(describe_silent_syncer(self.source)):
+            return RemoteStatus(self.source).read()
 
     def follow_status(self) -> Iterator[RunStatus]:
         """Yield the status every few seconds, until the run is over."""
         from atoll.monitor.remote.remote_status import RemoteStatus
 
-        return RemoteStatus(self.source).follow()
+        statuses = RemoteStatus(self.source).follow()
+        with logging_wait(describe_silent_syncer(self.source)):
+            first = next(statuses)
+        yield first
+        yield from statuses
 
     def models(self, scratch: Path) -> RemoteModels:
         """Return a feed that downloads the merged model through temporary files in `scratch`."""
@@ -41,6 +48,8 @@ class RemoteModels:
         from atoll.monitor.remote.run_watch import RunWatch
 
         self.reader = NetworkReader(source, scratch)
+        self._source = source
+        self._has_called = False
         self.name = self.reader.syncer.address
         self.activity = RunActivity.RUNNING
         self._watch = RunWatch(source, will_train=False)
@@ -56,9 +65,17 @@ class RemoteModels:
 
     def next_model(self, request: ModelRequest) -> Reading:
         try:
+            self._make_first_contact()
             model, is_over = self.reader.read(request.wait_s, request.is_current, at_checkpoint=request.at_checkpoint)
         except SyncerGoneError:
             self.activity = RunActivity.OVER if self.is_over else RunActivity.SUSPENDED
             raise
         self.activity = RunActivity.OVER if is_over else RunActivity.RUNNING
         return Reading(self.activity, None) if model is None else Reading.of(model, self.activity)
+
+    def _make_first_contact(self) -> None:
+        """Report a silent syncer early. A read cannot do that, because it also waits on purpose."""
+        if not self._has_called:
+            self._has_called = True
+            with logging_wait(describe_silent_syncer(self._source)):
+                self.reader.observe()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from atoll.common.bucket import Location, poll_s
 from atoll.common.limits import COUNT_MAX
+from atoll.common.wait_notice import reporting_wait
 from atoll.errors import RunError
 from atoll.launcher.handles.following import ModelRequest, Reading, RunActivity
 from atoll.launcher.process_registry import living_pids
@@ -91,12 +91,19 @@ class StoredRun:
     def wait_while(self, condition: Callable[[], bool], warn: Callable[[str], None]) -> None:
         """Poll until the condition is false. During a long wait, print the run's headline, which names the cause."""
         explain_at_s = time.monotonic() + EXPLAIN_EVERY_S
-        while condition():
-            if time.monotonic() >= explain_at_s:
-                explain_at_s = time.monotonic() + EXPLAIN_EVERY_S
-                with contextlib.suppress(RunError, OSError):
-                    warn(f"not done yet, and Ctrl-C ends only this wait. {self.status().headline}")
-            time.sleep(poll_s(self.location, POLL_S))
+        with reporting_wait(lambda: self._explain_wait(warn)):  # The condition itself may block.
+            while condition():
+                if time.monotonic() >= explain_at_s:
+                    explain_at_s = time.monotonic() + EXPLAIN_EVERY_S
+                    self._explain_wait(warn)
+                time.sleep(poll_s(self.location, POLL_S))
+
+    def _explain_wait(self, warn: Callable[[str], None]) -> None:
+        try:
+            cause = self.status().headline
+        except (RunError, OSError) as error:
+            cause = f"The status cannot be read: {error}"
+        warn(f"not done yet, and Ctrl-C ends only this wait. {cause}")
 
 
 class StoredModels:

@@ -9,6 +9,7 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 from atoll.common.script_events import ActivityReporter, Ending, report_end
+from atoll.common.wait_notice import REPORT_WAIT_AFTER_S
 from atoll.errors import (
     AtollError,
     CannotStartError,
@@ -33,8 +34,6 @@ from atoll.protocol.versions import with_own_version
 from atoll.tensors.layout import Layout, make_layout
 
 _log = logging.getLogger("atoll")
-QUIET_S = 5.0
-"""Seconds without a reply before `join` logs that it is still trying."""
 PAUSED_WAKE_S = 0.25
 CheckRanks = Callable[[Termination], None]
 """Contacts a learner's other ranks during a wait without a time limit, and passes their SIGTERM on to the argument."""
@@ -86,7 +85,7 @@ def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float, chec
     """Return what the agent has received, from the Welcome on."""
     reason = "It has not answered yet"
     logged_reason = None
-    quiet_until_s = time.monotonic() + QUIET_S
+    quiet_until_s = time.monotonic() + REPORT_WAIT_AFTER_S
     while (now_s := time.monotonic()) < deadline_s:
         # The reason can change: a firewall that drops packets is found only after a while.
         if now_s >= quiet_until_s and reason != logged_reason:

@@ -14,6 +14,7 @@ from enum import IntEnum
 
 import msgspec
 
+from atoll.common.disk_space import temporary_folder
 from atoll.errors import JoinError
 from atoll.learner.ranks.messages import RankSocket
 from atoll.protocol.site_link.addresses import own_address
@@ -61,7 +62,7 @@ class Listener:
 
     def open_locally(self) -> None:
         """Listen for ranks on this machine."""
-        folder = tempfile.mkdtemp(prefix="atoll-")
+        folder = tempfile.mkdtemp(prefix="atoll-", dir=temporary_folder())
         if len(folder) > PATH_MAX:
             os.rmdir(folder)
             folder = tempfile.mkdtemp(prefix="atoll-", dir="/tmp")

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from atoll.common.atomic_files import QUIET_S, is_locked
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.limits import COUNT_MAX
+from atoll.common.wait_notice import logging_wait
 from atoll.errors import FencedError, RunError
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.directory.operator_requests import is_paused
@@ -79,10 +80,11 @@ class TermWatch:
 def ended_term(run: Location) -> Term | None:
     """Watch the run's syncer for up to QUIET_S. Return its term if it is gone, or None if it is alive."""
     watch = TermWatch(run)
-    while not watch.poll():
-        if watch.standby.has_seen_heartbeat:
-            return None
-        watch.sleep()
+    with logging_wait(f"the syncer of {run} is silent; after {QUIET_S:.0f} s it counts as gone"):
+        while not watch.poll():
+            if watch.standby.has_seen_heartbeat:
+                return None
+            watch.sleep()
     return watch.term
 
 
