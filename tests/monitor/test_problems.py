@@ -23,6 +23,7 @@ from atoll.syncer.machine.events import (
     Load,
     Loaded,
     PauseRequested,
+    RollBack,
     Saved,
     SaveFailed,
     ShardBack,
@@ -118,13 +119,13 @@ def test_a_lost_checkpoint__names_a_new_run__and_a_restored_one_ends_the_wait(mo
     bench.receive_from("a", Leave(Reason(ReasonCode.JOB_ENDED), bench.counters(2), Timings()))
     bench.feed(ShardLost(1))
     bench.feed(ShardBack(1))
-    bench.pass_ns(6 * S)
+    for _ in range(10):
+        bench.pass_ns(S)
     assert re.search(r"restore checkpoints/ .* the model is lost: start a new run", headline_of(bench))
     monkeypatch.undo()
-    bench.hello("new")
-    for _ in range(60):
+    for _ in range(10):
         bench.pass_ns(S)
-    assert "holds the newest model" not in headline_of(bench)
+    assert any(isinstance(action, RollBack) for action in bench.actions)
 
 
 def test_a_final_checkpoint_that_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
