@@ -88,4 +88,4 @@ def _small_batch_remedy(view: RunView) -> str:
     joined = len(_sessions_of_recipe(view))
     if joined < view.expected_learners:
         return f"only {joined} of {view.expected_learners} expected learners have joined, so start the others"
-    return "add sites, or restart them with a larger batch"
+    return "add sites, or divide the batch among fewer with `atoll resume RUN --new-recipe --expected-learners N`"
