@@ -141,7 +141,7 @@ def test_numbers_of_concepts() -> None:
         "settings": len(fields(RunConfig)),
         "tape lines": len(get_args(Record)),
     }
-    assert numbers == {"commands": 18, "options": 65, "settings": 34, "tape lines": 34}
+    assert numbers == {"commands": 18, "options": 65, "settings": 35, "tape lines": 34}
 
 
 def test_no_bytecode_is_inspected() -> None:

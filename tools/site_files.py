@@ -15,7 +15,7 @@ EXAMPLE_FILES = [f"examples/pretraining/{name}" for name in ("recipes.py", "on_c
 
 
 def on_files(files: Files, config: Any) -> None:
-    """Add the top-level pages, the indexes of the benchmarks and each linked file. MkDocs reports links to missing files."""
+    """Add the top-level pages, two pages on benchmarks and each linked file. MkDocs reports links to missing files."""
     for page in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"):
         files.append(File.generated(config, page, abs_src_path=str(ROOT / page)))
     linked = {path for page in files.documentation_pages() for path in LINK.findall(page.content_string)}

@@ -62,10 +62,10 @@ def main(options: ForkCommand) -> int:
     plan = first_line.stage.plan
     print(f"its plan is {describe_plan(plan, config.lr_scale)}")
     print(f"it has trained {describe_trained(plan, first_line.progress)}")
-    unit = "steps" if plan.length.tokens and plan.batch_tokens else plan.length.unit
-    print(f"to train it here:      atoll run --run {options.new} --{unit} TOTAL -- YOUR_TRAINING_COMMAND")
-    print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
-    print(f"for an edited config:  atoll resume {options.new} --new-recipe, and start the sites while that waits")
+    print("to train it with an edited config, such as a cooldown:")
+    print(f"  1. atoll syncer --run {options.new} --expected-learners {plan.sites}")
+    print(f"  2. atoll resume {options.new} --new-recipe")
+    print(f"  3. while that waits, start the sites with the ticket in {options.new}/ticket")
     if first_line.progress >= 1:
         print("its config must be longer than the first run's, because a length is always the total")
     print("a loop of your own needs atoll.checkpoint_folders, or an empty folder for its checkpoints")

@@ -29,6 +29,7 @@ from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
 from atoll.protocol.plan import NO_OPTIONS, NO_PLAN
 from atoll.protocol.problems import Problem
 from atoll.protocol.ticket import Ticket
+from atoll.storage.directory.operator_requests import PauseCause, pause_cause
 from atoll.storage.directory.run_directory import keeps_contributions
 from atoll.storage.directory.terms import read_standby
 from atoll.storage.logs.evaluations import EvalLog
@@ -104,7 +105,8 @@ def _report_end(run: Location, console: Console, end: TermEnd) -> None:
     elif end is not Interlude.PAUSED:
         console.announce(how_to_continue(run))
     summary = close_run(run, console.view, is_paused=not is_over)
-    console.show_end(closing_lines(run, summary, console.view), summary)
+    if is_over or pause_cause(run) is not PauseCause.NEW_PLAN:  # The run continues in a moment.
+        console.show_end(closing_lines(run, summary, console.view), summary)
 
 
 def recipe_options_for(options: SyncerCommand) -> RecipeOptions:

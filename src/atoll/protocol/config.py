@@ -339,6 +339,7 @@ class RunConfig(Method):
         check_between("update_ratio_gate", self.update_ratio_gate, 0, 1)
         check_between("saves_traffic", self.saves_traffic, 0, 1)
         check_between("adopt", self.adopt, 0, 1)
+        check_between("keeps_range_order", self.keeps_range_order, 0, 1)
         check_between("keep_recipe", self.keep_recipe, 0, 1)
         check_between("exclusion", self.exclusion, 0, 1)
         check_between("stale_max", self.stale_max, 0, STEPS_MAX)

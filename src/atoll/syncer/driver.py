@@ -468,7 +468,7 @@ class SyncerServer:
         self._runner.resume_clock(self._bootstrap.resumes_ns)
         self._begin(opened)
         run_state = snapshot.run_state()
-        self._notice(f"syncer {self.held.term.number} of this run resumes at slot {run_state.reached}")
+        self._notice(f"the syncer resumes the run at slot {run_state.reached}")
         lr_scale = with_changes(opened.config, run_state.changes).lr_scale
         if lr_scale != 1:
             self._notice(f"all learners multiply their learning rate by {lr_scale:g}; `atoll set` can change that")

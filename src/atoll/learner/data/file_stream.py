@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
 import os
 import zlib
@@ -57,8 +56,9 @@ class Inputs:
 
     def close(self) -> None:
         """Let no reader wait for a lease. A loader that ends waits for its threads and workers."""
-        for reader in itertools.chain(*self._readers):
-            reader.feed.is_closed = True
+        for readers in self._readers:  # This may run at Python's exit, when imported modules are gone.
+            for reader in readers:
+                reader.feed.is_closed = True
 
     def _serve(self, feed: Feed) -> None:
         """Fetch a late lease. A worker leaves that to its rank, but does not wait for one that was killed."""

@@ -280,7 +280,8 @@ def read_settings(path: Location) -> dict[str, Value]:
         if not path.exists():
             raise RunError(f"directory '{path}' does not exist; give the directory of a run") from error
         raise RunError(
-            f"directory {path} holds no run: run.toml is missing; give the directory that was passed to `--run`"
+            f"directory {path} holds no run: run.toml is missing; give the directory that was passed to `--run` "
+            "where the run began. At another site, set ATOLL_JOIN, and give no directory"
         ) from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error

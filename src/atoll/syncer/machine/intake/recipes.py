@@ -161,6 +161,7 @@ class Recipes:
         before = self._ctx.stage.lr
         if before and not self._is_lr_announced:
             self._is_lr_announced = True
-            text = f"the config's learning rate was {before:.3g} under the last recipe, and is {lr:.3g} now"
+            present = "still is" if f"{lr:.3g}" == f"{before:.3g}" else f"is {lr:.3g} now"
+            text = f"the config's learning rate was {before:.3g} under the last recipe, and {present}"
             self._ctx.notice(text)
             self._ctx.send(member.stream, Advice(text))
