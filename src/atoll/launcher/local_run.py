@@ -365,11 +365,12 @@ class LocalRun:
         """End the processes in order: learners upload their last work, then the syncer writes the model."""
         self.is_paused = True
         timeout_s = self._upload_timeout_s()
-        upload = f"learners upload their work for up to {duration(timeout_s)}"
         if self.syncer is not None:
+            upload = f"learners upload their work for up to {duration(timeout_s)}"
             self.show(f"pausing: {upload}, then the syncer writes the model; Ctrl-C skips this")
         elif self._signals.count:
-            self.show(f"leaving: {upload}; Ctrl-C skips this")
+            upload = "upload their work if the syncer is online"
+            self.show(f"leaving: learners have {duration(timeout_s)} to exit, and {upload}; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
         deadline_s = time.monotonic() + timeout_s
