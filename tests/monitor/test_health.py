@@ -294,3 +294,10 @@ def test_a_refusal_for_another_reason__is_recorded_at_once() -> None:
     for text in ("too short", "too short", "a used folder"):
         log.record("far", text, "a")
     assert [line.text for line in lines] == ["too short", "a used folder"]
+
+
+def test_missing_data__stays_in_the_summary__if_its_site_is_back_only_for_the_end() -> None:
+    world = make_world(equal(2, private=True))
+    world.at(5 * S, lambda: world.hang("l1", 25_150 * MS))
+    [text] = final_problems(world)
+    assert "the data of l1 was missing for 8" in text

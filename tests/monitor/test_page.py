@@ -358,3 +358,19 @@ def test_status__opens_with_the_headline__and_hides_the_errors_of_scripts_from_o
     assert first == page_data(view)["verdict"] == json.loads(public_status(view))["headline"]
     assert first.startswith("1 of 2 learners take part")
     assert ("SECRET" in str(rest), b"SECRET" in public_status(view)) == (True, False)
+
+
+@pytest.mark.parametrize("trained_s", [1, 8])
+def test_undone_rollback__restores_the_first_curve__and_hides_the_second(trained_s: int) -> None:
+    run = World(seed=1, learners=equal(2), fragments=4, interval=8, steps=300)
+    run.run_until(lambda: run.clock.now_ns > 15 * S, limit_s=60)
+    oldest, *_, newest = run.syncer.snapshot().committed.ancestors()
+    assert run.syncer.roll_back(oldest, ReasonCode.ROLLED_BACK)
+    run.run_until(lambda: run.clock.now_ns > (15 + trained_s) * S, limit_s=60)
+    assert run.syncer.roll_back(newest, ReasonCode.ROLLED_BACK)
+    run.run()
+    curve = page_data(fold(tape_of(run)))["curve"]
+    shown_s = [at_s for at_s, tokens in zip(curve["t"], curve["tokens"], strict=True) if tokens is not None]
+    assert any(newest.now_ns / S - 2 < at_s < 15 for at_s in shown_s)
+    assert not any(15.1 < at_s < 14.9 + trained_s for at_s in shown_s)
+    assert shown_s[-1] == curve["t"][-1]

@@ -18,8 +18,18 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.spikes import LossSpikes
+from atoll.monitor.view.states import ObservedState
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.tape.records import CheckpointLine, LeaseLine, Record, ReportLine, SessionEndLine
+from atoll.storage.tape.records import (
+    SKIPPED_CHECKPOINT,
+    CheckpointLine,
+    LeaseLine,
+    NoticeLine,
+    Record,
+    ReportLine,
+    SessionEndLine,
+    SettingsLine,
+)
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.support.world_tapes import equal, tape_of
@@ -141,3 +151,74 @@ def test_sudden_and_gradual_spikes__are_found_with_their_beginning(begin: int, r
     [spike] = detected([loss + chance.gauss(0, 0.1) for loss in calm + ramp]).spikes
     assert spike.calm_slot <= begin + ramp_reports / 4
     assert not spike.is_over
+
+
+@pytest.mark.parametrize("precursor", [[20.0], [9.9] * 6], ids=["one bad batch", "a short spike"])
+def test_a_precursor__does_not_hide_the_next_spike(precursor: list[float]) -> None:
+    spikes = detected([2.8] * 40 + precursor + [2.8] * 20 + [9.9] * 20).spikes
+    assert [spike.calm_slot for spike in spikes if not spike.is_over] == [59 + len(precursor)]
+
+
+def test_two_short_spikes__do_not_hide_a_third() -> None:
+    assert len(detected([2.8] * 40 + 3 * ([9.9] * 6 + [2.8] * 10)).spikes) == 3
+
+
+def test_steps_without_a_loss__are_no_baseline() -> None:
+    assert spikes_in(with_losses(world_at(40), lambda name, at_s: 0.0 if 2 < at_s < 30 else 2.8)) == []
+
+
+def test_a_spike_of_one_site__outlasts_its_lost_connection() -> None:
+    spikes = detected([2.8] * 20 + [9.9] * 5)
+    spikes.on_state("a", ObservedState.AWAY)
+    spikes.add_loss("b", 2.8, 0, 25)
+    spikes.on_state("a", ObservedState.READY)
+    spikes.add_loss("a", 9.9, 0, 26)
+    assert not spikes.spikes[-1].is_over
+    assert spikes.spikes[-1].calm_slot == 19
+
+
+def test_a_spike_of_an_excluded_site__ends_if_the_others_are_fine() -> None:
+    spikes = detected([2.8] * 20 + [9.9] * 5)
+    spikes.on_state("a", ObservedState.EXCLUDED)
+    spikes.add_loss("b", 2.8, 0, 25)
+    assert spikes.spikes[-1].is_over
+
+
+@pytest.mark.parametrize("trained_s", [1, 5])
+def test_undoing_a_rollback__brings_the_spike_back(trained_s: int) -> None:
+    world = world_at(35)
+    oldest, *_, newest = world.syncer.snapshot().committed.ancestors()
+    assert world.syncer.roll_back(oldest, ReasonCode.ROLLED_BACK)
+    train_until(world, 35 + trained_s)
+    assert spikes_in(with_losses(world, spike_between(20, 35))) == []
+    assert world.syncer.roll_back(newest, ReasonCode.ROLLED_BACK)
+    train_until(world, 45)
+    is_high = spike_between(20, math.inf)
+    [alert] = spikes_in(
+        with_losses(world, lambda name, at_s: 2.8 if 35 < at_s < 35 + trained_s else is_high(name, at_s))
+    )
+    assert "from 2.8 to 9.9" in alert.text
+
+
+def test_without_a_checkpoint__the_remedy_lowers_the_present_learning_rate() -> None:
+    view = fold(with_losses(world_at(30), spike_between(20, 40)))
+    view.lifecycle.checkpoint_slots.clear()
+    for expected in (0.5, 0.25):
+        [alert] = [finding for finding in findings(view) if finding.kind is FindingKind.SPIKE]
+        assert f"lr-scale={expected}`" in alert.text
+        view.feed(SettingsLine(view.last_ns, view.progress.closed_slot, (("lr_scale", expected),), ""))
+
+
+def test_frequent_hard_batches__are_no_spike() -> None:
+    chance = random.Random(0)
+    assert detected([3.0 if chance.random() < 0.05 else 1.0 for _ in range(3000)]).spikes == []
+
+
+def test_a_lost_checkpoint__is_neither_the_last_one_nor_a_remedy() -> None:
+    world = world_at(40)
+    view = fold(with_losses(world, spike_between(20, 40)))
+    for checkpoint in world.syncer.snapshot().committed.ancestors():
+        assert status(view).checkpoint_age_s is not None
+        view.feed(NoticeLine(view.last_ns, f"{SKIPPED_CHECKPOINT.format(name=checkpoint.name)} (a file is missing)"))
+    assert status(view).checkpoint_age_s is None
+    assert any("no checkpoint from before it is left" in text for text in status(view).warnings)

@@ -8,6 +8,7 @@ from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
 from atoll.monitor.analysis.finding import Finding, FindingKind, earlier
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.spikes import Spike
+from atoll.protocol.config import LR_SCALE_MIN
 
 RISE_OF_BEST = 0.2
 """The status warns if the held-out loss rises above its lowest value by more than this share."""
@@ -37,7 +38,9 @@ def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
     newest_slot = max(0, spike.calm_slot - view.fragments)
     slots = [slot for slot in view.lifecycle.checkpoint_slots.values() if slot <= newest_slot]
     if not slots:
-        return f"no checkpoint from before it is left; if it lasts, use `atoll set {run} lr-scale=0.5`"
+        present_scale = 1.0 if view.config is None else view.config.lr_scale
+        lr_scale = max(LR_SCALE_MIN, present_scale / 2)
+        return f"no checkpoint from before it is left; if it lasts, use `atoll set {run} lr-scale={lr_scale:g}`"
     return (
         f"if it lasts, {_pause_first(view)}return to the checkpoint before it with `atoll rollback {run} --to "
         f"{max(slots)} --skip-data`"

@@ -76,7 +76,7 @@ class RunStatus:
     exchange: str
     """The current precision and interval, such as "4-bit downloads, interval 24"."""
     checkpoint_age_s: float | None
-    """None before the first checkpoint, and while the run has no syncer."""
+    """None before the first checkpoint, if the newest is lost, and while the run has no syncer."""
     syncer_restarts: int
     """Number of syncer restarts, including takeovers and resumes after a pause."""
     learners: list[LearnerStatus]

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any
 
+from atoll.monitor.view.history import Turn
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.reasons import ORDERED_ENDS
 
@@ -72,14 +73,15 @@ def _departures(view: RunView) -> Iterator[tuple[int, str]]:
 
 def _curve(view: RunView, key: str, points: Iterable[tuple[int, Any]]) -> Curve:
     curve: Curve = {"t": [], "tokens": [], key: []}
+    lasting_turns = set(view.history.lasting_turns())
     for now_ns, value in points:
         curve["t"].append(elapsed_s(view, now_ns))
-        curve["tokens"].append(_model_tokens(view, now_ns))
+        curve["tokens"].append(_model_tokens(view, now_ns, lasting_turns))
         curve[key].append(value)
     return curve
 
 
-def _model_tokens(view: RunView, now_ns: int) -> int | None:
+def _model_tokens(view: RunView, now_ns: int, lasting_turns: set[Turn]) -> int | None:
     """Return the tokens in the model at a moment; None if a rollback has returned to an earlier one."""
     history = view.history
     points = bisect_right(history.loss_ns, now_ns)
@@ -87,6 +89,8 @@ def _model_tokens(view: RunView, now_ns: int) -> int | None:
     past_turns = bisect_right(history.turns, now_ns, key=lambda turn: turn.now_ns)
     if past_turns:
         turn = history.turns[past_turns - 1]
+        if turn not in lasting_turns:
+            return None
         tokens = turn.model_tokens + max(0, tokens - turn.computed_tokens)
-    is_undone = any(turn.model_tokens < tokens for turn in history.turns[past_turns:])
+    is_undone = any(turn.model_tokens < tokens for turn in history.turns[past_turns:] if turn in lasting_turns)
     return None if is_undone else tokens

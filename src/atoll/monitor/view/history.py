@@ -5,6 +5,7 @@ Memory use grows with slots, state changes and notices, but not with reports.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -70,6 +71,9 @@ class Turn(NamedTuple):
     """Tokens in the model from which it continues."""
     computed_tokens: int
     """Tokens that this run's learners had computed."""
+    slot: int
+    checkpoint_slot: int | None
+    """Slot of the checkpoint to which the run has returned; None if the model has stayed."""
 
 
 @dataclass(slots=True)
@@ -215,6 +219,22 @@ class History:
         stride = max(1, len(self.loss_ns) // points_max)
         sums = list(zip(self.loss_ns, self.loss_tokens, self.loss_sums, strict=True))
         return mean_losses(sums[stride - 1 :: stride])
+
+    def lasting_turns(self) -> list[Turn]:
+        """Return the turns that have led to the present model, newest first. A rollback undoes those that it skips."""
+        lasting = []
+        restored_slot = math.inf
+        for turn in reversed(self.turns):
+            if turn.slot < restored_slot:
+                lasting.append(turn)
+                if turn.checkpoint_slot is not None:
+                    restored_slot = turn.checkpoint_slot
+        return lasting
+
+    def is_undone(self, slot: int) -> bool:
+        """Return whether a rollback has removed the training after this slot from the model."""
+        turns = self.lasting_turns()
+        return any(turn.checkpoint_slot <= slot <= turn.slot for turn in turns if turn.checkpoint_slot is not None)
 
     def reason_of(self, name: str) -> Reason:
         """Return the reason for a learner's newest state. It is LEFT if the view has dropped the learner."""

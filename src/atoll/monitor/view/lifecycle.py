@@ -10,8 +10,10 @@ from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.directory.operator_requests import PauseCause
 from atoll.storage.tape.records import (
+    SKIPPED_CHECKPOINT,
     CheckpointKind,
     CheckpointLine,
+    NoticeLine,
     PhaseLine,
     QuorumLine,
     ReopenedLine,
@@ -80,6 +82,15 @@ class LifecycleView:
         if isinstance(line, CheckpointLine):
             for name in line.removed:
                 self.checkpoint_slots.pop(name, None)
+
+    def on_notice(self, line: NoticeLine) -> None:
+        """Forget a checkpoint that the syncer could not load."""
+        names = list(self.checkpoint_slots)
+        for name in names:
+            if line.text.startswith(SKIPPED_CHECKPOINT.format(name=name)):
+                del self.checkpoint_slots[name]
+                if name == names[-1]:
+                    self.checkpoint = None
 
     def on_phase(self, line: PhaseLine) -> None:
         self._enter(ObservedPhase(line.phase))

@@ -244,13 +244,24 @@ class RunView:
     def _on_phase(self, line: PhaseLine) -> None:
         self.lifecycle.on_phase(line)
         self.progress.on_phase(line)
+        if self.phase is ObservedPhase.DRAINING:
+            self._end_data_gaps()
+
+    def _end_data_gaps(self) -> None:
+        """Count the gaps that last to the end of training. A learner that has left is reported as absent instead."""
+        for key, session in self.sessions.items():
+            if session.end is None and self.merges.contributions_by_learner[key.name]:
+                self._end_data_gap(self.progress.closed_slot, key)
+
+    def _end_data_gap(self, slot: int, key: SessionId) -> None:
+        self.data_gaps.add_merge(LastMerge(slot, key), self.sessions, self.fragments, is_private=self.fleet.private)
 
     def _on_resumed(self, line: ResumedLine) -> None:
         self.lifecycle.syncer_restarts += 1
         self.alerts.on_resumed(line.now_ns)
 
     def _on_reopened(self, line: ReopenedLine) -> None:
-        self._add_turn(line.now_ns, _name_of_turn(line), line.ended_tokens)
+        self._add_turn(line, _name_of_turn(line), line.ended_tokens, line.checkpoint)
         if line.stage is not None:
             self._begin_stage(line.stage)
         self.lifecycle.on_reopened(line)
@@ -258,16 +269,19 @@ class RunView:
         self.merges.on_reopened(line)
         self.evaluations.on_reopened(line)
         if line.checkpoint is not None:
-            self.spikes.on_rollback(line.checkpoint)
+            self.spikes.on_rollback(self.history.is_undone)
         self.alerts.clear_harms()
 
     def _on_stage(self, line: StageLine) -> None:
         if line.earlier_tokens is not None:
-            self._add_turn(line.now_ns, "adopted", line.earlier_tokens)
+            self._add_turn(line, "adopted", line.earlier_tokens, None)
         self._begin_stage(line)
 
-    def _add_turn(self, now_ns: int, name: str, model_tokens: float) -> None:
-        self.history.turns.append(Turn(now_ns, name, round(model_tokens), self.work.tokens))
+    def _add_turn(
+        self, line: ReopenedLine | StageLine, name: str, model_tokens: float, checkpoint_slot: int | None
+    ) -> None:
+        turn = Turn(line.now_ns, name, round(model_tokens), self.work.tokens, line.slot, checkpoint_slot)
+        self.history.turns.append(turn)
 
     def _begin_stage(self, line: StageLine) -> None:
         if line.earlier_tokens is not None:
@@ -290,6 +304,7 @@ class RunView:
 
     def _on_notice(self, line: NoticeLine) -> None:
         self.alerts.on_notice(line)
+        self.lifecycle.on_notice(line)
         if line.about == SITE_CHANGES and line.text not in self.site_changes:
             self.site_changes.append(line.text)
             del self.site_changes[:-SITE_CHANGES_MAX]
@@ -361,7 +376,7 @@ class RunView:
         # A script that passes no loss reports 0. The loss of an excluded learner would make a good run look diverged.
         if line.loss_sum and name not in self.fleet.excluded:
             self.work.add_loss(new_tokens, new_loss_sum)
-            if new_tokens > 0 and isinstance(line, ReportLine):
+            if new_tokens > 0 and new_loss_sum and isinstance(line, ReportLine):
                 self.spikes.add_loss(name, new_loss_sum / new_tokens, line.now_ns, self.progress.closed_slot)
         session.steps = line.steps
         session.tokens = line.tokens
@@ -404,8 +419,7 @@ class RunView:
             outcomes.add_merged(line.slot, line.fragment, contribution.c_tokens)
             outcomes.empty_in_a_row = 0 if contribution.norm else outcomes.empty_in_a_row + 1
             if is_regular:
-                merge = LastMerge(line.slot, contribution.id.session)
-                self.data_gaps.add_merge(merge, self.sessions, self.fragments, is_private=self.fleet.private)
+                self._end_data_gap(line.slot, contribution.id.session)
         was_counted = self.participation.on_slot(line, is_regular=is_regular)
         if self.live and was_counted and self.participation.settled_slots % LIVE_SLOTS == 0:
             self._forget_old_entries()

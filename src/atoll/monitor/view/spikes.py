@@ -5,6 +5,7 @@ Each session is compared with its own recent losses, because a join, a restart o
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
@@ -18,6 +19,8 @@ USUAL_REPORTS = 8
 NOISE_REPORTS = 64
 NOISE_FACTOR = 3
 """A spike exceeds the largest earlier rise from one report to the next by this factor."""
+OUTLIER_REPORTS = 24
+"""With this many earlier reports, the largest rise is ignored, so that a bad batch does not hide a spike after it."""
 RISE_SHARE_MIN = 0.5
 RISE_MIN = 0.5
 """A spike exceeds the usual loss by at least this share of it, and by at least this much."""
@@ -49,10 +52,14 @@ class LossTrend:
     earlier: list[float] = field(default_factory=list)
     """The losses before `newest`, without those of a spike."""
     calm_slot: int = 0
+    is_offline: bool = False
+    _follows_spike: bool = False
+    """Whether the oldest loss in `newest` may be the last one of a spike, which the median no longer shows."""
 
     def add(self, loss: float) -> None:
         if len(self.newest) == SMOOTHED_REPORTS:
-            is_kept = not self.is_spiking
+            is_kept = not self.is_spiking and not self._follows_spike
+            self._follows_spike = self.is_spiking
             oldest = self.newest.pop(0)
             if is_kept:
                 self.earlier = [*self.earlier, oldest][-NOISE_REPORTS:]
@@ -68,7 +75,8 @@ class LossTrend:
 
     @property
     def allowed_rise(self) -> float:
-        noise = max(after - before for before, after in pairwise(self.earlier))
+        rises = sorted((after - before for before, after in pairwise(self.earlier)), reverse=True)
+        noise = rises[0] if len(self.earlier) < OUTLIER_REPORTS else rises[1]
         return max(RISE_MIN, RISE_SHARE_MIN * abs(self.usual_loss), NOISE_FACTOR * noise)
 
     def has_risen(self, loss: float, share: float = 1.0) -> bool:
@@ -88,6 +96,8 @@ class LossSpikes:
     """The spikes that are part of the present model, oldest first. Only the newest may still last."""
 
     spikes: list[Spike] = field(default_factory=list)
+    undone: list[Spike] = field(default_factory=list)
+    """The spikes that a rollback has removed. They return if that rollback is undone."""
     trends: dict[str, LossTrend] = field(default_factory=dict)
 
     def add_loss(self, name: str, loss: float, now_ns: int, slot: int) -> None:
@@ -98,29 +108,33 @@ class LossSpikes:
             trend.calm_slot = slot
         if self.spikes and not self.spikes[-1].is_over:
             self._follow(self.spikes[-1], name, trend)
-        elif trend.is_spiking:
+        elif trend.has_risen(min(trend.newest)):  # Two hard batches in a row are still noise.
             recovered_loss = trend.usual_loss + trend.allowed_rise / 2
             self.spikes.append(Spike(name, now_ns, trend.calm_slot, trend.usual_loss, trend.loss, recovered_loss))
             del self.spikes[:-SPIKES_MAX]
 
     def _follow(self, spike: Spike, name: str, trend: LossTrend) -> None:
-        """Update a spike by its learner's loss, or by any other once that learner has left."""
-        if name != spike.learner and spike.learner in self.trends:
+        """Update a spike by its learner's loss, or by any other while that learner is gone."""
+        own_trend = self.trends.get(spike.learner)
+        if name != spike.learner and own_trend is not None and not own_trend.is_offline:
             return
         spike.peak_loss = max(spike.peak_loss, trend.loss)
         spike.is_over = trend.loss < spike.recovered_loss
 
     def on_state(self, name: str, state: ObservedState) -> None:
-        """Forget a learner's losses at the ends of its session. If it is offline, others must follow its spike."""
-        has_spike = any(spike.learner == name and not spike.is_over for spike in self.spikes)
-        if state in (ObservedState.JOINING, ObservedState.ENDED) or (has_spike and state is ObservedState.AWAY):
+        """Forget a learner's losses at the ends of its session, and when they no longer count."""
+        if state in (ObservedState.JOINING, ObservedState.ENDED, ObservedState.EXCLUDED):
             self.forget_losses(name)
+        elif name in self.trends:
+            self.trends[name].is_offline = state is ObservedState.AWAY
 
     def forget_losses(self, name: str) -> None:
         """Begin a learner's trend again, because it has left or reads other data."""
         self.trends.pop(name, None)
 
-    def on_rollback(self, slot: int) -> None:
-        """Forget the spikes after the checkpoint of this slot."""
-        self.spikes = [spike for spike in self.spikes if spike.calm_slot < slot]
+    def on_rollback(self, is_undone: Callable[[int], bool]) -> None:
+        """Set aside the spikes whose slots are no longer part of the model, and restore the others."""
+        spikes = sorted(self.spikes + self.undone, key=lambda spike: spike.start_ns)
+        self.spikes = [spike for spike in spikes if not is_undone(spike.calm_slot)]
+        self.undone = [spike for spike in spikes if is_undone(spike.calm_slot)][-SPIKES_MAX:]
         self.trends = {}

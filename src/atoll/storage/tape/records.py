@@ -37,6 +37,8 @@ HARM = "harm"
 """Topic of notices about events that have made the model worse."""
 SITE_CHANGES = "changes"
 """Topic of notices that say how a site's batch and optimizer differ from its script."""
+SKIPPED_CHECKPOINT = "checkpoint {name} is skipped"
+"""Beginning of the notice about a checkpoint that could not be loaded."""
 NO_LAST_SLOT = -1
 """The value of `RunState.last` until the run's last slot is known."""
 
