@@ -222,3 +222,11 @@ def test_a_lost_checkpoint__is_neither_the_last_one_nor_a_remedy() -> None:
         view.feed(NoticeLine(view.last_ns, f"{SKIPPED_CHECKPOINT.format(name=checkpoint.name)} (a file is missing)"))
     assert status(view).checkpoint_age_s is None
     assert any("no checkpoint from before it is left" in text for text in status(view).warnings)
+
+
+def test_sites_that_recover_one_by_one__have_one_spike() -> None:
+    ends_s = {"l0": 24, "l1": 27}
+    begins_s = {"l0": 20, "l1": 21}
+    lines = with_losses(world_at(35), lambda name, at_s: 9.9 if begins_s[name] < at_s < ends_s[name] else 2.8)
+    [note] = summary_findings(fold(lines), "run")
+    assert note.text.endswith("and recovered")

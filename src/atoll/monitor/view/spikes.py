@@ -40,7 +40,7 @@ class Spike:
     usual_loss: float
     peak_loss: float
     recovered_loss: float
-    """The spike is over once the loss is below this."""
+    """The spike is over once the loss is below this, and no other learner's loss is still high."""
     is_over: bool = False
 
 
@@ -119,7 +119,8 @@ class LossSpikes:
         if name != spike.learner and own_trend is not None and not own_trend.is_offline:
             return
         spike.peak_loss = max(spike.peak_loss, trend.loss)
-        spike.is_over = trend.loss < spike.recovered_loss
+        if trend.loss < spike.recovered_loss:
+            spike.is_over = not any(other.is_spiking for other in self.trends.values() if not other.is_offline)
 
     def on_state(self, name: str, state: ObservedState) -> None:
         """Forget a learner's losses at the ends of its session, and when they no longer count."""
