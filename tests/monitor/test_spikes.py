@@ -114,6 +114,15 @@ def test_a_join_or_a_restart_with_harder_data__is_no_spike() -> None:
     assert spikes_in(with_losses(world, spike_between(20.5, math.inf, ("l0", "late")))) == []
 
 
+@pytest.mark.parametrize("rows", [0, 10_000])
+def test_a_spike_soon_after_a_restart__is_found(rows: int) -> None:
+    world = world_at(20, equal(1), dataset_rows=rows)
+    world.crash("l0", back_after_ns=2 * S)
+    train_until(world, 40)
+    new_reports = [line for line in world.records(ReportLine) if line.now_ns > 22 * S and line.steps]
+    assert spikes_in(with_losses(world, spike_between(new_reports[3].now_ns / S, math.inf)))
+
+
 def test_a_switch_to_harder_data__is_no_spike() -> None:
     world = world_at(40, equal(1), dataset_rows=10_000)
     lines = list(with_losses(world, spike_between(20, math.inf)))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from enum import Enum, auto
 
 from atoll.common.units import duration
-from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, earlier
+from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, note_past_problem
 from atoll.monitor.view.data_gaps import UNMERGED_ROUNDS
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
@@ -190,7 +190,7 @@ def find_data_gaps(view: RunView) -> Iterator[Finding]:
         if view.phase is ObservedPhase.OVER:
             yield Finding(FindingKind.ABSENT_DATA, f"{cause}, so the model may fit it less well", brief=cause)
         else:
-            yield earlier(f"{cause} so far")
+            yield note_past_problem(f"{cause} so far")
 
 
 def find_missing_work(view: RunView) -> Iterator[Finding]:

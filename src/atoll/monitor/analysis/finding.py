@@ -116,7 +116,7 @@ class Finding:
         return next((alert for alert, kinds in KINDS_BY_ALERT.items() if self.kind in kinds), Alert.OTHER)
 
 
-def earlier(cause: str) -> Finding:
+def note_past_problem(cause: str) -> Finding:
     """Return the note about a problem that needs no action any longer, but has affected the model."""
     return Finding(FindingKind.EARLIER, f"earlier in the run: {cause}", Severity.NOTE)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 from atoll.method.token_units import SIMILAR_FACTOR, stride_of, units_problem
 from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
-from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, earlier, list_names
+from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, list_names, note_past_problem
 from atoll.monitor.analysis.recent import WINDOW_ROUNDS
 from atoll.monitor.analysis.summary import mean_over_fragments
 from atoll.monitor.view.run_view import RunView
@@ -51,7 +51,7 @@ def find_empty_work(view: RunView) -> Iterator[Finding]:
         empty_count = view.merges.empty_by_learner[name]
         share = empty_count / max(1, view.merges.contributions_by_learner[name])
         if empty_count > EMPTY_ROUNDS * view.fragments and share >= HARMFUL_SHARE:
-            yield earlier(f"{share:.0%} of the merged work of {name} did not change the model")
+            yield note_past_problem(f"{share:.0%} of the merged work of {name} did not change the model")
 
 
 def _find_refusals(view: RunView) -> Iterator[Finding]:
@@ -106,7 +106,7 @@ def _find_other_units(view: RunView) -> Iterator[Finding]:
         if session.state.is_online or view.lifecycle.drain_ns is not None:
             yield Finding(FindingKind.OTHER_UNITS, problem, brief="their token counts are far apart")
         else:
-            yield earlier(problem.partition("; ")[0])
+            yield note_past_problem(problem.partition("; ")[0])
 
 
 def describe_wrong_pace(view: RunView) -> Iterator[str]:

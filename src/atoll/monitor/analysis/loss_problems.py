@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
-from atoll.monitor.analysis.finding import Finding, FindingKind, earlier
+from atoll.monitor.analysis.finding import Finding, FindingKind, note_past_problem
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.spikes import Spike
 from atoll.protocol.config import LR_SCALE_MIN
@@ -25,9 +25,9 @@ def find_spikes(view: RunView, run: str) -> Iterator[Finding]:
             f"slot {spike.calm_slot}"
         )
         if spike.is_over:
-            yield earlier(f"{cause}, and recovered")
+            yield note_past_problem(f"{cause}, and recovered")
         elif view.phase.has_syncer and view.age_s(spike.start_ns) > EXPECTED_BACK_S:
-            yield earlier(f"{cause}, and stayed high")
+            yield note_past_problem(f"{cause}, and stayed high")
         else:
             text = f"{cause}; {_spike_remedy(view, spike, run)}"
             yield Finding(FindingKind.SPIKE, text, learner=spike.learner, brief="the training loss has spiked")

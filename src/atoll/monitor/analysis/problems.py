@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
-from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, earlier
+from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, note_past_problem
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.problems import ProblemKind
@@ -31,7 +31,7 @@ def find_published_problems(view: RunView) -> Iterator[Finding]:
             continue
         is_accepted = problem.kind is ProblemKind.UNUSED_CHECKPOINT and _is_old(view, view.alerts.unused_since_ns)
         if problem.is_past or is_accepted:
-            yield earlier(problem.cause)
+            yield note_past_problem(problem.cause)
             continue
         severity = Severity.CRITICAL if problem.kind is ProblemKind.SKIPPED_STEPS else Severity.WARNING
         yield Finding(problem.kind, problem.cause if is_over else str(problem), severity)
@@ -43,11 +43,11 @@ def find_lasting_notices(view: RunView) -> Iterator[Finding]:
         yield Finding(FindingKind.WASTED, text, brief="some work is wasted")
     for text, at_ns in view.alerts.harms.items():
         if _is_old(view, at_ns):
-            yield earlier(text)
+            yield note_past_problem(text)
         else:
             yield Finding(FindingKind.HARM, text, brief="the model may be worse than planned")
     for cause in reversed(view.alerts.earlier.values()):
-        yield earlier(cause)
+        yield note_past_problem(cause)
 
 
 def _is_old(view: RunView, at_ns: int) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any
 
-from atoll.monitor.view.history import Turn
+from atoll.monitor.view.history import Continuation
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.reasons import ORDERED_ENDS
 
@@ -61,7 +61,9 @@ def departure_marks(view: RunView) -> Curve:
 
 def stage_marks(view: RunView) -> Curve:
     """Return the forks, rollbacks and changes of the recipe."""
-    return _curve(view, "text", ((turn.now_ns, turn.name) for turn in view.history.turns))
+    return _curve(
+        view, "text", ((continuation.now_ns, continuation.name) for continuation in view.history.continuations)
+    )
 
 
 def _departures(view: RunView) -> Iterator[tuple[int, str]]:
@@ -73,24 +75,28 @@ def _departures(view: RunView) -> Iterator[tuple[int, str]]:
 
 def _curve(view: RunView, key: str, points: Iterable[tuple[int, Any]]) -> Curve:
     curve: Curve = {"t": [], "tokens": [], key: []}
-    lasting_turns = set(view.history.lasting_turns())
+    lasting_continuations = set(view.history.lasting_continuations())
     for now_ns, value in points:
         curve["t"].append(elapsed_s(view, now_ns))
-        curve["tokens"].append(_model_tokens(view, now_ns, lasting_turns))
+        curve["tokens"].append(_model_tokens(view, now_ns, lasting_continuations))
         curve[key].append(value)
     return curve
 
 
-def _model_tokens(view: RunView, now_ns: int, lasting_turns: set[Turn]) -> int | None:
+def _model_tokens(view: RunView, now_ns: int, lasting_continuations: set[Continuation]) -> int | None:
     """Return the tokens in the model at a moment; None if a rollback has returned to an earlier one."""
     history = view.history
     points = bisect_right(history.loss_ns, now_ns)
     tokens = history.loss_tokens[points - 1] if points else 0
-    past_turns = bisect_right(history.turns, now_ns, key=lambda turn: turn.now_ns)
-    if past_turns:
-        turn = history.turns[past_turns - 1]
-        if turn not in lasting_turns:
+    past_count = bisect_right(history.continuations, now_ns, key=lambda continuation: continuation.now_ns)
+    if past_count:
+        continuation = history.continuations[past_count - 1]
+        if continuation not in lasting_continuations:
             return None
-        tokens = turn.model_tokens + max(0, tokens - turn.computed_tokens)
-    is_undone = any(turn.model_tokens < tokens for turn in history.turns[past_turns:] if turn in lasting_turns)
+        tokens = continuation.model_tokens + max(0, tokens - continuation.computed_tokens)
+    is_undone = any(
+        continuation.model_tokens < tokens
+        for continuation in history.continuations[past_count:]
+        if continuation in lasting_continuations
+    )
     return None if is_undone else tokens

@@ -62,7 +62,7 @@ class SlotRow:
     """Number of slots that this row represents, once older ones are thinned out."""
 
 
-class Turn(NamedTuple):
+class Continuation(NamedTuple):
     """A moment at which the run has continued from a stored model, or under another plan."""
 
     now_ns: int
@@ -110,7 +110,7 @@ class History:
     loss_sums: list[float] = field(default_factory=list)
     curves: defaultdict[str, LossCurve] = field(default_factory=lambda: defaultdict(LossCurve))
     """Loss of each learner over all its sessions."""
-    turns: list[Turn] = field(default_factory=list)
+    continuations: list[Continuation] = field(default_factory=list)
     newest_lr: float = 0.0
     unmerged: Counter[UnmergedKey] = field(default_factory=Counter)
     notices: list[tuple[int, str]] = field(default_factory=list)
@@ -220,21 +220,25 @@ class History:
         sums = list(zip(self.loss_ns, self.loss_tokens, self.loss_sums, strict=True))
         return mean_losses(sums[stride - 1 :: stride])
 
-    def lasting_turns(self) -> list[Turn]:
-        """Return the turns that have led to the present model, newest first. A rollback undoes those that it skips."""
+    def lasting_continuations(self) -> list[Continuation]:
+        """Return those that have led to the present model, newest first. A rollback undoes any that it skips."""
         lasting = []
         restored_slot = math.inf
-        for turn in reversed(self.turns):
-            if turn.slot < restored_slot:
-                lasting.append(turn)
-                if turn.checkpoint_slot is not None:
-                    restored_slot = turn.checkpoint_slot
+        for continuation in reversed(self.continuations):
+            if continuation.slot < restored_slot:
+                lasting.append(continuation)
+                if continuation.checkpoint_slot is not None:
+                    restored_slot = continuation.checkpoint_slot
         return lasting
 
     def is_undone(self, slot: int) -> bool:
         """Return whether a rollback has removed the training after this slot from the model."""
-        turns = self.lasting_turns()
-        return any(turn.checkpoint_slot <= slot <= turn.slot for turn in turns if turn.checkpoint_slot is not None)
+        continuations = self.lasting_continuations()
+        return any(
+            continuation.checkpoint_slot <= slot <= continuation.slot
+            for continuation in continuations
+            if continuation.checkpoint_slot is not None
+        )
 
     def reason_of(self, name: str) -> Reason:
         """Return the reason for a learner's newest state. It is LEFT if the view has dropped the learner."""

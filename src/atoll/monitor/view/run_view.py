@@ -16,7 +16,7 @@ from atoll.common.units import format_quantity
 from atoll.monitor.view.alerts import Alerts
 from atoll.monitor.view.data_gaps import DataGaps, LastMerge
 from atoll.monitor.view.evaluations import EvaluationView
-from atoll.monitor.view.history import History, Turn
+from atoll.monitor.view.history import Continuation, History
 from atoll.monitor.view.lifecycle import LifecycleView, ProgressView
 from atoll.monitor.view.sessions import SessionOutcomes, SessionView
 from atoll.monitor.view.spikes import LossSpikes
@@ -261,7 +261,7 @@ class RunView:
         self.alerts.on_resumed(line.now_ns)
 
     def _on_reopened(self, line: ReopenedLine) -> None:
-        self._add_turn(line, _name_of_turn(line), line.ended_tokens, line.checkpoint)
+        self._add_continuation(line, _name_of_continuation(line), line.ended_tokens, line.checkpoint)
         if line.stage is not None:
             self._begin_stage(line.stage)
         self.lifecycle.on_reopened(line)
@@ -274,14 +274,16 @@ class RunView:
 
     def _on_stage(self, line: StageLine) -> None:
         if line.earlier_tokens is not None:
-            self._add_turn(line, "adopted", line.earlier_tokens, None)
+            self._add_continuation(line, "adopted", line.earlier_tokens, None)
         self._begin_stage(line)
 
-    def _add_turn(
+    def _add_continuation(
         self, line: ReopenedLine | StageLine, name: str, model_tokens: float, checkpoint_slot: int | None
     ) -> None:
-        turn = Turn(line.now_ns, name, round(model_tokens), self.work.tokens, line.slot, checkpoint_slot)
-        self.history.turns.append(turn)
+        continuation = Continuation(
+            line.now_ns, name, round(model_tokens), self.work.tokens, line.slot, checkpoint_slot
+        )
+        self.history.continuations.append(continuation)
 
     def _begin_stage(self, line: StageLine) -> None:
         if line.earlier_tokens is not None:
@@ -339,13 +341,14 @@ class RunView:
             self.sessions[line.session].is_end_confirmed = True
 
     def _on_lease(self, line: LeaseLine) -> None:
-        session = self._session(line.session)
-        for source in {piece.source for lease in line.leases for piece in lease} - session.sources:
-            session.add_source(source)
-            self.spikes.forget_losses(line.session.name)
+        sources = {piece.source for lease in line.leases for piece in lease}
+        for source in sources:
+            self._session(line.session).add_source(source)
+        self.spikes.on_lease(line.session.name, sources)
 
     def _on_read(self, line: ReadLine) -> None:
-        if line.returned:  # The script may have switched to other data.
+        session = self.sessions.get(line.session)
+        if line.returned and session is not None and session.is_ready:  # The script may have switched to other data.
             self.spikes.forget_losses(line.session.name)
 
     def _on_report(self, line: ReportLine) -> None:
@@ -440,6 +443,7 @@ class RunView:
             for key in ended[:-LIVE_SESSIONS]:
                 del self.sessions[key]
         self.similarities = {name: line for name, line in self.similarities.items() if name in self.history.spans}
+        self.spikes.trends = {name: trend for name, trend in self.spikes.trends.items() if name in self.history.spans}
 
 
 HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
@@ -475,7 +479,7 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
 """The handler of each kind of line. Other kinds only advance the time."""
 
 
-def _name_of_turn(line: ReopenedLine) -> str:
+def _name_of_continuation(line: ReopenedLine) -> str:
     if line.stage is not None and line.stage.earlier_tokens is not None:
         return "fork"
     if line.checkpoint is not None:

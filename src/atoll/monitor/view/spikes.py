@@ -1,6 +1,7 @@
 """Detects spikes of the training loss in the learners' reports.
 
-Each session is compared with its own recent losses, because a join, a restart or other data can change their level.
+Each learner is compared with its own recent losses, because their level depends on its data. A restart may change the
+data unnoticed, so the losses before it count only if the first ones after it are similar.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
 
+from atoll.monitor.view.sessions import SOURCES_MAX
 from atoll.monitor.view.states import ObservedState
 
 SMOOTHED_REPORTS = 3
@@ -46,12 +48,14 @@ class Spike:
 
 @dataclass(slots=True)
 class LossTrend:
-    """The recent losses of one session on the same data."""
+    """The recent losses of one learner on the same data."""
 
     newest: list[float] = field(default_factory=list)
     earlier: list[float] = field(default_factory=list)
     """The losses before `newest`, without those of a spike."""
     calm_slot: int = 0
+    sources: set[int] = field(default_factory=set)
+    """The sources of shared data that the learner has read."""
     is_offline: bool = False
     _follows_spike: bool = False
     """Whether the oldest loss in `newest` may be the last one of a spike, which the median no longer shows."""
@@ -63,6 +67,8 @@ class LossTrend:
             oldest = self.newest.pop(0)
             if is_kept:
                 self.earlier = [*self.earlier, oldest][-NOISE_REPORTS:]
+        elif self.has_risen(loss):  # The level has changed with a restart.
+            self.earlier = []
         self.newest.append(loss)
 
     @property
@@ -88,7 +94,7 @@ class LossTrend:
 
     @property
     def is_spiking(self) -> bool:
-        return self.has_risen(self.loss)
+        return bool(self.newest) and self.has_risen(self.loss)
 
 
 @dataclass(slots=True)
@@ -123,19 +129,27 @@ class LossSpikes:
             spike.is_over = not any(other.is_spiking for other in self.trends.values() if not other.is_offline)
 
     def on_state(self, name: str, state: ObservedState) -> None:
-        """Forget a learner's losses at the ends of its session, and when they no longer count."""
+        """Record that a learner has ended its session, or that its losses no longer count."""
+        trend = self.trends.get(name)
+        if trend is None:
+            return
+        trend.is_offline = not state.is_online or state is ObservedState.EXCLUDED
         if state in (ObservedState.JOINING, ObservedState.ENDED, ObservedState.EXCLUDED):
-            self.forget_losses(name)
-        elif name in self.trends:
-            self.trends[name].is_offline = state is ObservedState.AWAY
+            trend.newest = []
+
+    def on_lease(self, name: str, sources: set[int]) -> None:
+        """Forget a learner's losses if it begins to read a new source."""
+        trend = self.trends.setdefault(name, LossTrend())
+        if not sources <= trend.sources and len(trend.sources) < SOURCES_MAX:
+            self.trends[name] = LossTrend(sources=trend.sources | sources)
 
     def forget_losses(self, name: str) -> None:
-        """Begin a learner's trend again, because it has left or reads other data."""
-        self.trends.pop(name, None)
+        """Begin a learner's trend again, because it may have switched to other data."""
+        if name in self.trends:
+            self.trends[name] = LossTrend(sources=self.trends[name].sources)
 
     def on_rollback(self, is_undone: Callable[[int], bool]) -> None:
         """Set aside the spikes whose slots are no longer part of the model, and restore the others."""
         spikes = sorted(self.spikes + self.undone, key=lambda spike: spike.start_ns)
         self.spikes = [spike for spike in spikes if not is_undone(spike.calm_slot)]
         self.undone = [spike for spike in spikes if is_undone(spike.calm_slot)][-SPIKES_MAX:]
-        self.trends = {}

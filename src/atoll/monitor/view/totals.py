@@ -77,7 +77,7 @@ class MergeTotals:
     """Each learner's share of the weight, summed over all merges."""
     contributions_by_learner: Counter[str] = field(default_factory=Counter)
     empty_by_learner: Counter[str] = field(default_factory=Counter)
-    """Those contributions that changed no parameter."""
+    """Number of each learner's merged contributions that changed no parameter."""
     steps_by_learner: Counter[str] = field(default_factory=Counter)
     """Steps in each learner's merged contributions."""
     missed_by_learner: Counter[str] = field(default_factory=Counter)
