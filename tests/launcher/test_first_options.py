@@ -45,6 +45,12 @@ def test_before_the_first_learner__a_given_option_corrects_the_stored_one(tmp_pa
     assert with_stored_options(RunOptions(steps=9, shards=1), tmp_path) == RunOptions(steps=9, shards=1, bits=4)
 
 
+def test_deleting_the_file__drops_the_stored_options(tmp_path: Path) -> None:
+    store_options(RunOptions(tokens="2B", bits=4), tmp_path)
+    (tmp_path / "options.json").unlink()
+    assert with_stored_options(RunOptions(steps=9), tmp_path) == RunOptions(steps=9)
+
+
 def test_the_initial_model__is_kept_until_the_run_has_one__whatever_the_working_directory(tmp_path: Path) -> None:
     store_options(RunOptions(init=Path("base"), steps=9), tmp_path)
     layout_file(tmp_path).touch()

@@ -8,6 +8,8 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+import safetensors.torch
+import torch
 
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.learner.pytorch.optim.schedules import OBSERVED_STEPS
@@ -103,3 +105,40 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
             assert weights.metadata["settings"] == "longer-context"
     assert "400 steps of 16 tokens instead of 800 steps of 8 tokens" in console
     assert "the config's learning rate was 0.01" in console
+
+
+@pytest.mark.slow
+def test_the_guides_cooldown__is_forked_from_a_training_run__and_loads_without_atoll(
+    start_atoll, tmp_path: Path
+) -> None:
+    """Follows "Fork a cooldown" word for word, after the bare `--new-recipe` that some alerts recommend."""
+
+    def start_syncer(run: str, *options: str):
+        syncer = start_atoll("syncer", "--run", run, *LISTEN, "--expected-learners", "1", *options)
+        wait_for((tmp_path / run / "ticket").exists, "the syncer", of=syncer)
+        return syncer
+
+    def start_site(run: str, steps: int):
+        ticket = (tmp_path / run / "ticket").read_text().strip()
+        return start_atoll("run", "--", *LOOP, f"{run}-site", str(steps), "8", ATOLL_JOIN=ticket, ATOLL_NAME="a")
+
+    (tmp_path / "hold").write_text("0.1")
+    parent = [start_syncer("run", *FAST), start_site("run", 800)]
+    wait_for(lambda: len(steps_in(tmp_path / "run-site")) >= 80, "progress", of=parent[1])
+    output_of(start_atoll("resume", "run", "--new-recipe", "--yes"))
+    output_of(start_atoll("fork", "run", "cooldown"))
+    for process in (start_atoll("stop", "run"), *parent):
+        output_of(process)
+    (tmp_path / "hold").unlink()
+
+    syncer = start_syncer("cooldown")
+    command = start_atoll("resume", "cooldown", "--new-recipe", "--yes")
+    for process in (start_site("cooldown", 150), command, syncer):
+        output_of(process)
+    output_of(start_atoll("dashboard", "run", "cooldown", "--save", "both.html"))
+
+    summary = json.loads((tmp_path / "cooldown/summary.json").read_text())
+    assert summary["recipe"]["trained_tokens"] == pytest.approx(150 * 8, rel=0.05)
+    assert summary["problems"] == []
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
+    safetensors.torch.load_model(model, tmp_path / "cooldown/model/model.safetensors")

@@ -218,6 +218,15 @@ def test_without_a_checkpoint__the_remedy_lowers_the_present_learning_rate() -> 
         view.feed(SettingsLine(view.last_ns, view.progress.closed_slot, (("lr_scale", expected),), ""))
 
 
+def test_a_finished_run_without_a_checkpoint__is_offered_no_learning_rate() -> None:
+    world = world_at(30)
+    world.run()
+    view = fold(with_losses(world, spike_between(20, 100)))
+    view.lifecycle.checkpoint_slots.clear()
+    [alert] = [finding for finding in findings(view) if finding.kind is FindingKind.SPIKE]
+    assert alert.text.endswith("no checkpoint from before it is left")
+
+
 def test_frequent_hard_batches__are_no_spike() -> None:
     chance = random.Random(0)
     assert detected([3.0 if chance.random() < 0.05 else 1.0 for _ in range(3000)]).spikes == []

@@ -32,5 +32,6 @@ def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str | No
     effect = "its steps count for little" if own_tokens < batch_tokens else "it outweighs all other learners"
     return (
         f"learner {name} reports {own_tokens:,.0f} tokens per step, but the run's batch is {batch_tokens:,.0f}, so "
-        f"{effect}; check that all learners pass the same unit to step(tokens)"
+        f"{effect}; check that all learners pass the same unit to step(tokens). If the run's batch is the wrong "
+        "one, also use `atoll resume RUN --new-recipe`"
     )

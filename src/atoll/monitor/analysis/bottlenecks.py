@@ -6,6 +6,7 @@ Even if all their tokens are merged in the end, work that arrives rarely improve
 from __future__ import annotations
 
 from collections import defaultdict
+from math import ceil
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ SHORT_ROUND_NS = 100_000_000
 """If a round is shorter than this, even an upload on the same machine arrives late."""
 ROUND_SHARE_MAX = 0.5
 """A step or a merge is blamed if it takes more than this share of a round."""
+SLOW_STEPS_REMEDY = "it needs faster or more GPUs"
 
 
 class Bottleneck(NamedTuple):
@@ -91,12 +93,17 @@ def _find_cause(
     slot_ns = 0.0 if recent.slot_ns is None else recent.slot_ns
     round_ns = slot_ns * view.fragments
     round_text = f"the whole model is merged every {_format_time(round_ns)}"
+    if not session.speed.step_ns:
+        return "slow steps", f"it has made too few to time them, and {round_text}; {SLOW_STEPS_REMEDY}"
     if session.speed.step_ns > ROUND_SHARE_MAX * round_ns:
-        return "slow steps", f"a step takes {_format_time(session.speed.step_ns)}, and {round_text}"
+        step_text = f"a step takes {_format_time(session.speed.step_ns)}"
+        return "slow steps", f"{step_text}, and {round_text}; {SLOW_STEPS_REMEDY}"
     merge_ns = fmean(row.settled_ns - row.closed_ns - row.collect_ns for row in recent.rows)
     if merge_ns > ROUND_SHARE_MAX * round_ns or round_ns < SHORT_ROUND_NS:
         # A round has a fixed number of steps, so quick steps leave the syncer too little time.
-        return "very short steps", f"{round_text}, and the syncer needs {_format_time(merge_ns)} for each merge"
+        merge_text = f"the syncer needs {_format_time(merge_ns)} for each merge"
+        remedy = f"start the next run with --set interval={_sufficient_interval(view, round_ns, merge_ns)}"
+        return "very short steps", f"{round_text}, and {merge_text}; {remedy}"
     due_text = f"one is due every {_format_time(slot_ns)}; {_link_remedy(view.config)}"
     if merged:
         upload_ns = median(contributor.upload_ns for contributor in merged)
@@ -104,7 +111,17 @@ def _find_cause(
             return "a slow link", f"an upload takes {_format_time(upload_ns)}, but {due_text}"
     elif any(key.name == name and key.reason == ReasonCode.BYTES_LATE for key in view.history.unmerged):
         return "a slow link", f"no upload arrives in time, and {due_text}"
-    return "late updates", f"{round_text}, which is too often for its downlink, its round trip or its pauses"
+    remedy = "it needs a faster link or shorter pauses"
+    return "late updates", f"{round_text}, which is too often for its downlink, its round trip or its pauses; {remedy}"
+
+
+def _sufficient_interval(view: RunView, round_ns: float, merge_ns: float) -> int:
+    """Return an interval with which a round lasts twice as long as the syncer needs."""
+    assert view.config is not None
+    stretch = 1 if view.traffic is None else view.traffic.stretch
+    needed_round_ns = max(SHORT_ROUND_NS, merge_ns / ROUND_SHARE_MAX)
+    factor = ceil(2 * needed_round_ns / max(1.0, round_ns))
+    return factor * stretch * view.config.interval
 
 
 def _link_remedy(config: RunConfig) -> str:

@@ -164,18 +164,21 @@ def _find_inefficiencies(view: RunView, causes: list[Finding]) -> list[Finding]:
         return found
     recent = window(view)
     if not is_explained:
-        found += _find_starved_fragments(view)
+        found += _find_starved_fragments(view, recent)
         found += _find_low_yield(view, recent)
     return [*found, *_find_memory_waits(recent)]
 
 
-def _find_starved_fragments(view: RunView) -> Iterator[Finding]:
-    """Detect fragments with much lower participation than the others."""
+def _find_starved_fragments(view: RunView, recent: SlotWindow) -> Iterator[Finding]:
+    """Detect fragments with much lower participation than the others, both in the whole run and recently."""
     overall = view.participation.overall.mean
     if not overall:
         return
     for fragment, share in sorted(view.participation.by_fragment.items()):
         if share.mean is None or share.slots < UNMERGED_ROUNDS or share.mean >= STARVED_SHARE * overall:
+            continue
+        recent_shares = [len(row.merged) / row.ready for row in recent.rows if row.fragment == fragment and row.ready]
+        if recent_shares and min(recent_shares) >= STARVED_SHARE * overall:
             continue
         counts = Counter(
             {key.reason: count for key, count in view.history.unmerged.items() if key.fragment == fragment}

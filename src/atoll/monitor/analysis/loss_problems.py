@@ -8,6 +8,7 @@ from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
 from atoll.monitor.analysis.finding import Finding, FindingKind, note_past_problem
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.spikes import Spike
+from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.config import LR_SCALE_MIN
 
 RISE_OF_BEST = 0.2
@@ -37,6 +38,8 @@ def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
     # A merge shows in the loss up to a round later, so the checkpoint must be that much older.
     newest_slot = max(0, spike.calm_slot - view.fragments)
     slots = [slot for slot in view.lifecycle.checkpoint_slots.values() if slot <= newest_slot]
+    if not slots and view.phase is ObservedPhase.OVER:
+        return "no checkpoint from before it is left"
     if not slots:
         present_scale = 1.0 if view.config is None else view.config.lr_scale
         lr_scale = max(LR_SCALE_MIN, present_scale / 2)

@@ -87,5 +87,9 @@ def _planned_batch_tokens(view: RunView) -> float:
 def _small_batch_remedy(view: RunView) -> str:
     joined = len(_sessions_of_recipe(view))
     if joined < view.expected_learners:
-        return f"only {joined} of {view.expected_learners} expected learners have joined, so start the others"
-    return "add sites, or divide the batch among fewer with `atoll resume RUN --new-recipe --expected-learners N`"
+        return (
+            f"only {joined} of {view.expected_learners} expected learners have joined, so start the others, or divide "
+            f"the batch among fewer with `atoll resume RUN --new-recipe --expected-learners {max(1, joined)}`"
+        )
+    # These sites do not adapt to their share, so another number of expected learners would change nothing.
+    return "add sites, or restart the present ones with a larger batch or more accumulation"
