@@ -220,8 +220,8 @@ def test_a_fragment_that_is_rarely_merged__recovers_long_before_its_mean() -> No
 
 def test_a_site_that_is_never_merged__gets_a_working_link() -> None:
     world = make_world(equal(2))
-    world.at(3 * S, lambda: world.agents["l1"].bulk.hold())
-    assert "link" in await_alert(world, FindingKind.UNMERGED, every_s=0.7)
+    world.at(300 * MS, lambda: world.agents["l1"].bulk.hold())  # Later, it would first count as a bottleneck.
+    assert "link" in await_alert(world, FindingKind.UNMERGED, every_s=0.3)
     world.agents["l1"].bulk.release()
     await_health(world)
 

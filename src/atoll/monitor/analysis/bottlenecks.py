@@ -28,6 +28,8 @@ SHORT_ROUND_NS = 100_000_000
 """If a round is shorter than this, even an upload on the same machine arrives late."""
 ROUND_SHARE_MAX = 0.5
 """A step or a merge is blamed if it takes more than this share of a round."""
+INTERVAL_MARGIN = 4
+"""Factor on the advised interval. Rounds that wait for the syncer look longer than their steps take."""
 SLOW_STEPS_REMEDY = "it needs faster or more GPUs"
 
 
@@ -116,11 +118,11 @@ def _find_cause(
 
 
 def _sufficient_interval(view: RunView, round_ns: float, merge_ns: float) -> int:
-    """Return an interval with which a round lasts twice as long as the syncer needs."""
+    """Return an interval with which a round lasts longer than the syncer needs."""
     assert view.config is not None
     stretch = 1 if view.traffic is None else view.traffic.stretch
     needed_round_ns = max(SHORT_ROUND_NS, merge_ns / ROUND_SHARE_MAX)
-    factor = ceil(2 * needed_round_ns / max(1.0, round_ns))
+    factor = ceil(INTERVAL_MARGIN * needed_round_ns / max(1.0, round_ns))
     return factor * stretch * view.config.interval
 
 
