@@ -158,12 +158,15 @@ def test_a_site_that_misses_merges__is_upgraded(weak: dict[str, Any], remedy: st
     await_health(world, every_s=10)
 
 
-def test_steps_that_outrun_the_syncer__get_a_longer_interval() -> None:
+@pytest.mark.parametrize("fragments", [1, 4])
+def test_steps_that_outrun_the_syncer__get_a_longer_interval(fragments: int) -> None:
     learners = equal(2, step_ns=MS // 3)
-    world = make_world(learners, fragments=1, interval=24, merge_ns=10 * MS)
+    world = make_world(learners, fragments=fragments, interval=24, merge_ns=10 * MS)
     text = await_alert(world, FindingKind.BOTTLENECK, every_s=0.4)
-    interval = int(re.search(r"--set interval=(\d+)", text)[1])
-    await_health(make_world(learners, fragments=1, interval=interval, merge_ns=10 * MS), every_s=0.7)
+    settings = {name: int(value) for name, value in re.findall(r"--set (\w+)=(\d+)", text)}
+    world = make_world(learners, fragments=fragments, merge_ns=10 * MS, **settings)
+    await_health(world, every_s=2)
+    assert status(view_of(world)).participation > 0.9
 
 
 def test_fixed_bits__are_left_out_of_the_next_run() -> None:

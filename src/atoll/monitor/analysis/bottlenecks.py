@@ -104,7 +104,9 @@ def _find_cause(
     if merge_ns > ROUND_SHARE_MAX * round_ns or round_ns < SHORT_ROUND_NS:
         # A round has a fixed number of steps, so quick steps leave the syncer too little time.
         merge_text = f"the syncer needs {_format_time(merge_ns)} for each merge"
-        remedy = f"start the next run with --set interval={_sufficient_interval(view, round_ns, merge_ns)}"
+        interval = _sufficient_interval(view, round_ns, merge_ns)
+        overlap = ceil(ROUND_SHARE_MAX * interval / INTERVAL_MARGIN)  # The interval alone gives a merge no more time.
+        remedy = f"start the next run with --set interval={interval} --set overlap={overlap}"
         return "very short steps", f"{round_text}, and {merge_text}; {remedy}"
     due_text = f"one is due every {_format_time(slot_ns)}; {_link_remedy(view.config)}"
     if merged:
