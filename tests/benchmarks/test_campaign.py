@@ -23,7 +23,6 @@ def test_the_pages__show_the_stored_campaign() -> None:
     assert table(PUBLISHED) in (ROOT / "benchmarks/campaign/README.md").read_text()
 
 
-@pytest.mark.xfail(strict=True, reason="each restart repeats a few dozen documents, also without a kill")
 def test_the_stored_campaign__repeats_under_one_percent() -> None:
     repeats = PUBLISHED.history.counts[Branch.MAIN].repeats
     assert repeats.others < 0.01 * repeats.documents

@@ -31,7 +31,9 @@ def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: i
     sources = [web, books, Corpus("tiny", range(2), 20, 0.2)]
     fleet = Fleet(count)
     sites = [site_of(fleet, sources, ranks) for _ in range(count)]
-    samples = train(sites, steps, clock)
+    samples = train(sites, steps // 2, clock)
+    early_waits = fleet.waits
+    samples += train(sites, steps // 2, clock)
     for source in sources:
         own = [each for each in samples if each[0] == source.name]
         assert len(own) / len(samples) == pytest.approx(source.weight, abs=0.02)
@@ -40,7 +42,7 @@ def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: i
             assert repeats(own) < 0.01
             assert source.read / len(own) <= 1.2
     assert len({file for name, file, _ in train(sites[:1], 4, clock) if name == "web"}) >= 0.9 * ranks
-    assert fleet.waits <= 3 * readers, "a reader of the tiny source waits until it has measured its need"
+    assert fleet.waits - early_waits <= readers / 10, "a reader of the tiny source waits only until it knows its need"
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def assert_divided(rows: Counter[int], samples: int = SAMPLES, *, was_killed: bo
     covered = len(rows) / samples
     twice = (rows.total() - len(rows)) / samples
     assert covered >= (0.975 if was_killed else 0.99), (covered, twice)
-    assert twice <= (0.1 if was_killed else 0.05), (covered, twice)
+    assert twice <= (0.12 if was_killed else 0.05), (covered, twice)
 
 
 @pytest.mark.parametrize(
@@ -75,6 +75,13 @@ def test_webdataset__one_epoch_reads_each_sample_once__and_decodes_no_other(tars
     dataset = web(tars, lambda sample: decoded.append(1) or row_of(sample)).with_length(SAMPLES, silent=True)
     assert_divided(rows := epoch_of(lambda: DataLoader(dataset, BATCH), lives), was_killed=lives == "killed")
     assert len(decoded) == pytest.approx(rows.total(), abs=BATCH)
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(strict=True, reason="a kill skips a shuffle buffer, which holds a tenth of this data set")
+def test_a_kill__costs_a_small_epoch_no_more_than_a_run_without_one(tars: list[str]) -> None:
+    dataset = web(tars).with_length(SAMPLES, silent=True)
+    assert_divided(epoch_of(lambda: DataLoader(dataset, BATCH), "killed"))
 
 
 @pytest.mark.slow

@@ -10,6 +10,11 @@ OUTPUT_SHARE_MIN = 1 / 8
 
 Otherwise a script that often closes its loader would skip far more samples than it trains on.
 """
+BUFFERED_SHARE = 0.5
+"""Share of a lease's outputs that counts toward the epoch while its shuffle buffers are still filling.
+
+Counted in full, they would end the run with 1% of its last epoch unread.
+"""
 UNFINISHED_SHARE_MAX = 0.95
 """Limit on the counted share of a lease until it has really ended, because that share is only an estimate."""
 SURPLUS_WEIGHT = 0.25
@@ -96,7 +101,7 @@ class EpochCounter:
             return
         released_files = released_samples / feed.file_samples
         output_files = min(leased_files, outputs / feed.file_outputs)
-        read_files = min(max(released_files, output_files), UNFINISHED_SHARE_MAX * leased_files)
+        read_files = min(max(released_files, BUFFERED_SHARE * output_files), UNFINISHED_SHARE_MAX * leased_files)
         feed.read_files = self._counted_files + self._weight * read_files
 
     def end_lease(self, read_files: float, outputs: int) -> None:
