@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
+from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
@@ -174,6 +175,18 @@ def test_samples_without_a_lease__are_a_problem__with_their_share(clock) -> None
     train([site], 20, clock)
     [problem] = fleet.problems
     assert re.match("about [45]0% of the samples of learner s0 may repeat", problem.cause)
+
+
+@FLEETS
+@given(fleets())
+def test_law__rows__do_not_repeat_until_nine_tenths_are_read(clock, plans) -> None:
+    rows = 400 * BATCH * sum(plan.ranks for plan in plans)
+
+    def join(fleet: Fleet, plan: Plan) -> Site:
+        return Site(fleet, lambda: DataLoader(range(rows), BATCH, shuffle=True, collate_fn=list), plan.ranks)
+
+    _, samples = follow_plans(plans, join, Site.rows, rows, 0.9, clock)
+    assert repeats(samples) < 0.01
 
 
 def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_a_restart(clock) -> None:

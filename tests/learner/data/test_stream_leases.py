@@ -251,7 +251,7 @@ def test_a_mix_of_streams__keeps_its_weights__and_repeats_no_source_early(shuffl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shuffled", ["sources", "mix"])
-def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch) -> None:
+def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch, request) -> None:
     monkeypatch.setattr("atoll.learner.data.file_feeds.OFFSETS_EVERY_SHARE", 0)
     fleet = Fleet()
     size = 40_000
@@ -275,6 +275,9 @@ def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch) -> N
     print(f"a buffer of {buffer} rows after the {shuffled}: {repeated} repeated, {skipped} skipped")
     assert repeated == 0
     assert skipped <= buffer + 2 * 1000, "the stages take 1,000 rows of a source at once"
+    if shuffled == "sources":
+        request.applymarker(pytest.mark.xfail(strict=True, reason="a kill also skips the rows that stages have taken"))
+    assert repeated + skipped <= buffer + 2 * 1000 * (shuffled == "mix"), "a mix takes 1,000 rows of a source at once"
 
 
 @pytest.mark.slow
