@@ -22,6 +22,7 @@ from atoll.monitor.display.metrics import MetricsPages, RunCollector
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import WASTED, Announce
 from atoll.protocol.problems import Problem, ProblemKind
+from atoll.protocol.reasons import ReasonCode
 from atoll.storage.directory.terms import announce_standby, announce_takeover, read_standby
 from atoll.storage.tape.records import LeaseLine, NoticeLine, ProblemsLine, RefusalLine
 from atoll.syncer.machine.events import SettingsRequested, ShardSilence, SiteLockedOut
@@ -175,6 +176,40 @@ def test_an_outage_of_a_small_share__raises_no_alert() -> None:
     view = view_at(world, 400)
     assert any("steps without merges" in line.text for line in world.records(NoticeLine))
     assert problems(view) == set()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_short_outages__stay_in_the_summary__once_they_add_up(count: int) -> None:
+    world = make_world(equal(2, step_ns=S), steps=20_000)
+    for index in range(count):
+        world.at((20 + 140 * index) * S, lambda: world.syncer.die(100 * S))
+    view = view_at(world, 20 + 140 * count)
+    assert problems(view) == set()
+    texts = [finding.text for finding in summary_findings(view, "run")]
+    shares = [float(share) for text in texts for share in re.findall(r"without merges, or ([\d.]+)%", text)]
+    assert shares == ([] if count == 1 else [pytest.approx(1.5, abs=0.2)])
+
+
+def test_a_rollback__is_no_restart_of_the_syncer() -> None:
+    world = make_world(equal(2))
+    view_at(world, 10)
+    assert world.syncer.roll_back(world.syncer.snapshot().committed.ancestors()[0], ReasonCode.ROLLED_BACK)
+    assert status(view_at(world, 15)).syncer_restarts == 0
+    assert world.syncer.die(S)
+    assert status(view_at(world, 20)).syncer_restarts == 1
+
+
+@pytest.mark.parametrize(
+    ("source", "is_replacement", "is_missed"), [(2, False, True), (None, False, False), (2, True, False)]
+)
+def test_a_shared_source__that_only_a_late_site_reads(source: int | None, is_replacement: bool, is_missed: bool) -> None:
+    world = make_world([*equal(1), LearnerSpec(name="b", joins_at_ns=16 * S)], expected=1, dataset_rows=10_000)
+    if is_replacement:
+        world.at(15 * S, lambda: world.agents["l0"].learner.terminate(yielding=False))
+    view = view_at(world, 28)
+    if source is not None:
+        view.newest_sessions()["b"].add_source(source)
+    assert any("the data of b was missing" in text for text in status(view).warnings) == is_missed
 
 
 @pytest.mark.parametrize("private", [False, True])

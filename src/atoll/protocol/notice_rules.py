@@ -8,6 +8,8 @@ from atoll.protocol.reasons import ReasonCode
 
 LOST_SHARE_MIN = 0.01
 """Smallest share of lost work that causes a notice. Sessions lose a little at the end of any run."""
+HARMFUL_OUTAGE_SHARE = 0.01
+"""Share of the run from which an outage is an alert, and from which the sum of shorter ones stays in the summary."""
 FROZEN_DISTANCE = 0.1
 """Tolerance for signatures of frozen weights. Rounding to fp16 or bf16 changes a signature by under 0.03, while
 unrelated weights change it by about 1."""

@@ -15,7 +15,7 @@ from atoll.learner.process.log_lines import ConnectionLog, ProblemLog, ProgressL
 from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S
 
 ACTIVITY_EVERY_S = 0.5
-SHARD_NOTICE_S = 12.0
+SHARD_NOTICE_S = 4.0
 """Seconds without a connection to a shard before the learner logs that."""
 
 

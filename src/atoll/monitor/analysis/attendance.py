@@ -182,7 +182,7 @@ def find_data_gaps(view: RunView) -> Iterator[Finding]:
     """Report the data that was missing for much of the run, although its learner has come back."""
     gaps = view.data_gaps
     slots = view.progress.closed_slot - (gaps.first_slot or 0)
-    for owner, missed_slots in gaps.missed_slots.most_common():
+    for owner, missed_slots in gaps.missed_slots(view.sessions).most_common():
         share = min(1.0, missed_slots / max(1, slots))
         if share < HARMFUL_SHARE:
             return

@@ -106,6 +106,7 @@ def _find_model_problems(view: RunView, run: str) -> Iterator[Finding]:
     if rise is not None:
         yield Finding(FindingKind.EVALUATION, rise, brief="the held-out loss has risen")
     yield from problems.find_lasting_notices(view)
+    yield from outages.find_short_outages(view)
     yield from learner_problems.find_mismatches(view)
     yield from find_far_batch(view)
     limited_names = {finding.learner for finding in derived if finding.kind is FindingKind.BOTTLENECK}

@@ -8,10 +8,11 @@ from statistics import median
 
 from atoll.common.units import duration
 from atoll.method.token_units import stride_of
-from atoll.monitor.analysis.finding import Finding, FindingKind, Severity
+from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, note_past_problem
 from atoll.monitor.analysis.recent import window
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
+from atoll.protocol.notice_rules import HARMFUL_OUTAGE_SHARE
 from atoll.storage.directory.terms import StandbyState
 
 SILENT_S = 10.0
@@ -62,6 +63,14 @@ def _stall_limit_s(view: RunView) -> float:
     gaps_ns = [after_ns - before_ns for before_ns, after_ns in pairwise(merge_times_ns)]
     merge_ns = max(slot_ns, median(gaps_ns)) if gaps_ns else slot_ns
     return max(STALL_MIN_S, STALL_MERGES * merge_ns / 1e9)
+
+
+def find_short_outages(view: RunView) -> Iterator[Finding]:
+    """Report outages that matter only in their sum."""
+    steps = view.progress.short_outage_steps
+    share = view.progress.share * steps / max(1, view.progress.steps)
+    if share >= HARMFUL_OUTAGE_SHARE:
+        yield note_past_problem(f"short outages added up to {steps:,} steps without merges, or {share:.1%} of the run")
 
 
 def find_lost_standby(view: RunView) -> Iterator[Finding]:

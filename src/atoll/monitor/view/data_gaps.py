@@ -15,7 +15,7 @@ UNMERGED_ROUNDS = 3
 """Rounds without a merge after which a learner no longer takes part."""
 
 
-class LastMerge(NamedTuple):
+class Merge(NamedTuple):
     slot: int
     session: SessionId
 
@@ -24,13 +24,14 @@ class LastMerge(NamedTuple):
 class DataGaps:
     """The gaps that have ended. One that lasts is an absence."""
 
-    missed_slots: Counter[str] = field(default_factory=Counter)
-    """By site, or by learner if it has no ticket of its own."""
     first_slot: int | None = None
-    _last_merges: dict[str, LastMerge] = field(default_factory=dict)
+    _missed_slots: Counter[str] = field(default_factory=Counter)
+    _last_merges: dict[str, Merge] = field(default_factory=dict)
+    _late_starts: dict[Merge, int] = field(default_factory=dict)
+    """The slots before the first merge of each late site with shared data. Only later reads show if it has its own."""
 
     def add_merge(
-        self, merge: LastMerge, sessions: Mapping[SessionId, SessionView], fragments: int, *, is_private: bool
+        self, merge: Merge, sessions: Mapping[SessionId, SessionView], fragments: int, *, is_private: bool
     ) -> None:
         """Record a merged contribution, which may end a gap."""
         if self.first_slot is None:
@@ -42,7 +43,17 @@ class DataGaps:
         if gap_slots <= UNMERGED_ROUNDS * fragments:
             return
         if is_private or (previous is not None and _has_own_source(sessions, previous, merge)):
-            self.missed_slots[owner] += gap_slots
+            self._missed_slots[owner] += gap_slots
+        elif previous is None:
+            self._late_starts[merge] = gap_slots
+
+    def missed_slots(self, sessions: Mapping[SessionId, SessionView]) -> Counter[str]:
+        """Return the slots of all gaps, by site, or by learner if it has no ticket of its own."""
+        missed = self._missed_slots.copy()
+        for merge, gap_slots in self._late_starts.items():
+            if _has_brought_source(sessions, merge):
+                missed[_owner_of(merge.session.name)] += gap_slots
+        return missed
 
 
 def _owner_of(name: str) -> str:
@@ -51,7 +62,7 @@ def _owner_of(name: str) -> str:
     return name if site == OWNER else f"site {site}"
 
 
-def _has_own_source(sessions: Mapping[SessionId, SessionView], before: LastMerge, after: LastMerge) -> bool:
+def _has_own_source(sessions: Mapping[SessionId, SessionView], before: Merge, after: Merge) -> bool:
     """Return whether a learner has read a source before and after a gap that no other learner has read during it."""
     if before.session not in sessions:
         return False
@@ -60,3 +71,15 @@ def _has_own_source(sessions: Mapping[SessionId, SessionView], before: LastMerge
         if key not in (before.session, after.session) and other.outcomes.last_merged_slot > before.slot:
             sources -= other.sources
     return bool(sources)
+
+
+def _has_brought_source(sessions: Mapping[SessionId, SessionView], first: Merge) -> bool:
+    """Return whether a late site reads a source that no other has read, while an earlier learner has trained on."""
+    if first.session not in sessions:
+        return False
+    owner = _owner_of(first.session.name)
+    others = [session for key, session in sessions.items() if _owner_of(key.name) != owner]
+    # Without such a learner, the user has changed the run's data.
+    has_witness = any(other.ready_since_slot < first.slot < other.outcomes.last_merged_slot for other in others)
+    read_sources = {source for other in others for source in other.sources}
+    return has_witness and bool(sessions[first.session].sources - read_sources)

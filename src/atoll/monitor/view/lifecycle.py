@@ -18,6 +18,7 @@ from atoll.storage.tape.records import (
     QuorumLine,
     ReopenedLine,
     SeedLine,
+    ShortOutageLine,
     StageLine,
 )
 
@@ -51,6 +52,8 @@ class LifecycleView:
     checkpoint_slots: dict[str, int] = field(default_factory=dict)
     """The slot of each stored checkpoint from which the present model descends, by name."""
     syncer_restarts: int = 0
+    _expects_syncer: bool = False
+    """Whether a fork, a rollback or a new recipe has reopened the run, so that the next syncer is no restart."""
 
     @property
     def phase(self) -> ObservedPhase:
@@ -65,6 +68,11 @@ class LifecycleView:
     def resume(self) -> None:
         """Undo `suspend`, because a syncer has continued the run."""
         self.suspension = None
+
+    def on_resumed(self) -> None:
+        if not self._expects_syncer:
+            self.syncer_restarts += 1
+        self._expects_syncer = False
 
     def on_grant(self, session: SessionId) -> None:
         if not self.has_model:
@@ -102,6 +110,7 @@ class LifecycleView:
     def on_reopened(self, line: ReopenedLine) -> None:
         self._enter(ObservedPhase(line.phase))
         self.has_model = True
+        self._expects_syncer = True
         self.was_stopped = False
         self.drain_ns = None
         wait_ns = 0 if self.checkpoint is None else self.checkpoint.wait_ns
@@ -128,6 +137,8 @@ class ProgressView:
     """Newest regular slot that has closed."""
     last_regular_slot: int | None = None
     """None until training has ended. Later slots only merge the remaining work."""
+    short_outage_steps: int = 0
+    """Steps without merges in the outages that have raised no alert."""
     steps_before_stage: int = 0
     tokens_before_stage: int = 0
     """The run's clock and the computed tokens when the recipe last changed."""
@@ -141,6 +152,9 @@ class ProgressView:
         self.reached_slot = line.slot
         self.share = line.progress
         self.steps = line.steps
+
+    def on_short_outage(self, line: ShortOutageLine) -> None:
+        self.short_outage_steps += line.steps
 
     def on_phase(self, line: PhaseLine) -> None:
         if ObservedPhase(line.phase) is ObservedPhase.DRAINING:

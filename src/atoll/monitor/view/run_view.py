@@ -14,7 +14,7 @@ import msgspec
 
 from atoll.common.units import format_quantity
 from atoll.monitor.view.alerts import Alerts
-from atoll.monitor.view.data_gaps import DataGaps, LastMerge
+from atoll.monitor.view.data_gaps import DataGaps, Merge
 from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.history import Continuation, History
 from atoll.monitor.view.lifecycle import LifecycleView, ProgressView
@@ -56,6 +56,7 @@ from atoll.storage.tape.records import (
     SessionEndLine,
     SettingsLine,
     ShardLine,
+    ShortOutageLine,
     SimilarityLine,
     SlotLine,
     StageLine,
@@ -254,10 +255,10 @@ class RunView:
                 self._end_data_gap(self.progress.closed_slot, key)
 
     def _end_data_gap(self, slot: int, key: SessionId) -> None:
-        self.data_gaps.add_merge(LastMerge(slot, key), self.sessions, self.fragments, is_private=self.fleet.private)
+        self.data_gaps.add_merge(Merge(slot, key), self.sessions, self.fragments, is_private=self.fleet.private)
 
     def _on_resumed(self, line: ResumedLine) -> None:
-        self.lifecycle.syncer_restarts += 1
+        self.lifecycle.on_resumed()
         self.alerts.on_resumed(line.now_ns)
 
     def _on_reopened(self, line: ReopenedLine) -> None:
@@ -461,6 +462,7 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     ProblemsLine: RunView._on_problems,
     NoticeLine: RunView._on_notice,
     ShardLine: lambda view, line: view.alerts.on_shard(line),
+    ShortOutageLine: lambda view, line: view.progress.on_short_outage(line),
     GrantLine: RunView._on_grant,
     MemberLine: RunView._on_member,
     RefusalLine: lambda view, line: view.alerts.on_refusal(line),

@@ -776,6 +776,14 @@ class NoticeLine:
 
 
 @dataclass(frozen=True, slots=True)
+class ShortOutageLine:
+    """The learners have made steps without merges, but too few for an alert."""
+
+    now_ns: int
+    steps: int
+
+
+@dataclass(frozen=True, slots=True)
 class ProblemsLine:
     """The run's lasting problems have changed. The list is valid until the next ProblemsLine or syncer start."""
 
@@ -837,6 +845,7 @@ Record = (
     | DrawLine
     | ClockJumpLine
     | NoticeLine
+    | ShortOutageLine
     | ProblemsLine
     | RefusalLine
     | PlannedEndLine

@@ -16,17 +16,17 @@ from atoll.method.token_units import stride_of
 from atoll.method.weighting import FRESH_ROUNDS
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
+from atoll.protocol.notice_rules import HARMFUL_OUTAGE_SHARE
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.slots import rules
+from atoll.storage.tape.records import ShortOutageLine
 
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
 COSTLY_ROUNDS = 10
 """Length of the shortest outage that is reported. Steps without merges lower the loss far less than others do."""
-HARMFUL_OUTAGE_SHARE = 0.01
-"""Share of the run from which an outage is an alert."""
 
 
 class RunProgress:
@@ -233,6 +233,7 @@ class RunProgress:
         event = f"the learners made {steps:,} steps without merges"
         if 0 < lost_share < HARMFUL_OUTAGE_SHARE:
             self._ctx.notice(f"{event}, which is {lost_share:.2%} of the run")
+            self._ctx.write(ShortOutageLine(self._ctx.now_ns, steps))
             return
         self._ctx.report_harm(
             f"{event}. These count toward the run's length, but improve the model much less than merged steps; to make "
