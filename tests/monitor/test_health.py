@@ -202,7 +202,9 @@ def test_a_rollback__is_no_restart_of_the_syncer() -> None:
 @pytest.mark.parametrize(
     ("source", "is_replacement", "is_missed"), [(2, False, True), (None, False, False), (2, True, False)]
 )
-def test_a_shared_source__that_only_a_late_site_reads(source: int | None, is_replacement: bool, is_missed: bool) -> None:
+def test_a_shared_source__that_only_a_late_site_reads(
+    source: int | None, is_replacement: bool, is_missed: bool
+) -> None:
     world = make_world([*equal(1), LearnerSpec(name="b", joins_at_ns=16 * S)], expected=1, dataset_rows=10_000)
     if is_replacement:
         world.at(15 * S, lambda: world.agents["l0"].learner.terminate(yielding=False))
@@ -255,9 +257,22 @@ def test_a_notice_of_waste__ends_when_its_learner_leaves_for_good() -> None:
 
 def test_a_problem_without_a_remedy__is_only_a_note() -> None:
     view = view_at(make_world(equal(2)), 5)
-    view.feed(ProblemsLine(view.last_ns, (Problem("2% may repeat", "", kind=ProblemKind.FILES),)))
+    view.feed(ProblemsLine(view.last_ns, (Problem("2% may repeat", remedy=None, kind=ProblemKind.FILES),)))
     assert problems(view) == set()
     assert [finding.text for finding in summary_findings(view, "run")] == ["earlier in the run: 2% may repeat"]
+
+
+def test_each_unused_checkpoint__is_an_alert_for_an_hour() -> None:
+    view = view_at(make_world(equal(2)), 5)
+
+    def is_alert_after(checkpoint: str, delay_s: float) -> bool:
+        problem = Problem(f"{checkpoint} is not used", "start a new run", kind=ProblemKind.UNUSED_CHECKPOINT)
+        view.feed(ProblemsLine(view.last_ns + int(delay_s) * S, (problem,)))
+        return "warning other" in problems(view)
+
+    assert is_alert_after("step-100", 1)
+    assert not is_alert_after("step-100", 2 * EVENT_ALERT_S)
+    assert is_alert_after("step-400", 1)
 
 
 def test_time_left__follows_the_pace_since_an_extension() -> None:

@@ -17,7 +17,7 @@ from atoll.monitor.analysis.finding import Finding, FindingKind
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.console_lines import ConsoleLines
-from atoll.monitor.view.spikes import LossSpikes
+from atoll.monitor.view.spikes import ALERT_S, LossSpikes, SpikeState
 from atoll.monitor.view.states import ObservedState
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import (
@@ -166,6 +166,22 @@ def test_sudden_and_gradual_spikes__are_found_with_their_beginning(begin: int, r
 def test_a_precursor__does_not_hide_the_next_spike(precursor: list[float]) -> None:
     spikes = detected([2.8] * 40 + precursor + [2.8] * 20 + [9.9] * 20).spikes
     assert [spike.calm_slot for spike in spikes if not spike.is_over] == [59 + len(precursor)]
+
+
+def test_a_loss_that_stays_high__does_not_hide_a_later_spike() -> None:
+    spikes = detected([2.0] * 20 + [3.5] * 20)
+    for slot, loss in enumerate([3.5] * 20 + [12.0] * 5, start=40):
+        spikes.add_loss("a", loss, int(ALERT_S + slot) * S, slot)
+    found = [(spike.usual_loss, spike.peak_loss, spike.calm_slot, spike.state) for spike in spikes.spikes]
+    assert found == [(2.0, 3.5, 19, SpikeState.STAYED_HIGH), (3.5, 12.0, 59, SpikeState.RECENT)]
+
+
+def test_a_far_larger_spike_of_another_site__is_named__with_the_first_beginning() -> None:
+    spikes = detected([2.0] * 20 + [3.5] * 5)
+    for slot, loss in enumerate([1.0] * 20 + [12.0] * 5, start=25):
+        spikes.add_loss("b", loss, 0, slot)
+    [spike] = spikes.spikes
+    assert (spike.learner, spike.usual_loss, spike.peak_loss, spike.calm_slot) == ("b", 1.0, 12.0, 19)
 
 
 def test_two_short_spikes__do_not_hide_a_third() -> None:

@@ -149,7 +149,7 @@ def test_one_slow_step__a_slot_that_was_missed_by_a_moment_costs_no_round(
 
 
 def test_slow_checks__the_margin_of_a_thin_uplink_grows_by_what_the_syncer_needs_too() -> None:
-    """Bytes that were answered for are not in yet: the syncer checks them for 200 ms. Without a margin, 98% are late."""
+    """The syncer checks acknowledged bytes for another 200 ms. Without a margin for that, 98% of them are late."""
     thin = LearnerSpec(name="thin", step_ns=100 * MS, up_bytes_per_s=85_544, down_bytes_per_s=62_125)
     learners = [LearnerSpec(name="l0", step_ns=200 * MS), thin, LearnerSpec(name="l2", step_ns=400 * MS, jitter=0.6)]
     settings: dict[str, Any] = {"fragments": 3, "interval": 18, "overlap": 1, "apply": "overwrite", "quorum": 1}

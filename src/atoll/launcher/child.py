@@ -201,6 +201,10 @@ class Child:
         status = self.exit_status or 0
         if status > EXIT_SIGNAL:
             return f"killed by {signal_name(status - EXIT_SIGNAL)}" if self.kill_reason is None else self.kill_reason
+        ending = self._describe_exit(status)
+        return ending if self.kill_reason is None else f"{self.kill_reason}; here, {ending}"
+
+    def _describe_exit(self, status: int) -> str:
         full_log_disk = describe_full_disk(self.log.parent)
         if full_log_disk is not None:  # The log lacks the error, and its last line would mislead.
             return f"exit status {status}, while {full_log_disk}"
@@ -215,7 +219,7 @@ class Child:
         full_disk = describe_full_disk(Path())
         if full_disk is not None:  # The error of torch.save, for example, does not say so.
             ending += f", while {full_disk}"
-        return ending if self.kill_reason is None else f"{self.kill_reason}; here, {ending}"
+        return ending
 
     def restart_text(self, how_it_ended: str, delay_s: float) -> str:
         when = f" in {delay_s:.0f} s" if delay_s >= 1 else ""

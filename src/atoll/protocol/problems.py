@@ -49,8 +49,8 @@ class Problem:
 
     cause: str
     """A short clause for the status's headline, such as "part-13.parquet cannot be decoded, and is skipped"."""
-    remedy: str
-    """The way out, such as "repair or remove the file". It is empty if the cause is gone."""
+    remedy: str | None
+    """The way out, such as "repair or remove the file"; None if the cause is gone."""
     is_blocking: bool = False
     """Whether the run, or one of its sites, makes no progress until the problem is solved."""
     kind: ProblemKind = ProblemKind.OTHER
@@ -58,7 +58,7 @@ class Problem:
     @property
     def is_past(self) -> bool:
         """Whether only its effect on the model is left."""
-        return not self.remedy
+        return self.remedy is None
 
     def __str__(self) -> str:
         return self.cause if self.is_past else f"{self.cause}; {self.remedy}"

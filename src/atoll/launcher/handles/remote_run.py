@@ -49,7 +49,7 @@ class RemoteModels:
 
         self.reader = NetworkReader(source, scratch)
         self._source = source
-        self._has_called = False
+        self._has_contacted_syncer = False
         self.name = self.reader.syncer.address
         self.activity = RunActivity.RUNNING
         self._watch = RunWatch(source, will_train=False)
@@ -75,7 +75,7 @@ class RemoteModels:
 
     def _make_first_contact(self) -> None:
         """Report a silent syncer early. A read cannot do that, because it also waits on purpose."""
-        if not self._has_called:
-            self._has_called = True
+        if not self._has_contacted_syncer:
+            self._has_contacted_syncer = True
             with logging_wait(describe_silent_syncer(self._source)):
                 self.reader.observe()

@@ -30,6 +30,8 @@ ROUND_SHARE_MAX = 0.5
 """A step or a merge is blamed if it takes more than this share of a round."""
 INTERVAL_MARGIN = 4
 """Factor on the advised interval. Rounds that wait for the syncer look longer than their steps take."""
+OVERLAP_SHARE = 0.125
+"""Share of the advised interval for the overlap. A longer interval alone gives a merge no more time."""
 SLOW_STEPS_REMEDY = "it needs faster or more GPUs"
 
 
@@ -105,7 +107,7 @@ def _find_cause(
         # A round has a fixed number of steps, so quick steps leave the syncer too little time.
         merge_text = f"the syncer needs {_format_time(merge_ns)} for each merge"
         interval = _sufficient_interval(view, round_ns, merge_ns)
-        overlap = ceil(ROUND_SHARE_MAX * interval / INTERVAL_MARGIN)  # The interval alone gives a merge no more time.
+        overlap = ceil(OVERLAP_SHARE * interval)
         remedy = f"start the next run with --set interval={interval} --set overlap={overlap}"
         return "very short steps", f"{round_text}, and {merge_text}; {remedy}"
     due_text = f"one is due every {_format_time(slot_ns)}; {_link_remedy(view.config)}"

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
 from atoll.monitor.analysis.finding import Finding, FindingKind, note_past_problem
 from atoll.monitor.view.run_view import RunView
-from atoll.monitor.view.spikes import Spike
+from atoll.monitor.view.spikes import ALERT_S, Spike
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.config import LR_SCALE_MIN
 
@@ -27,7 +26,7 @@ def find_spikes(view: RunView, run: str) -> Iterator[Finding]:
         )
         if spike.is_over:
             yield note_past_problem(f"{cause}, and recovered")
-        elif view.phase.has_syncer and view.age_s(spike.start_ns) > EXPECTED_BACK_S:
+        elif view.phase.has_syncer and view.age_s(spike.start_ns) > ALERT_S:
             yield note_past_problem(f"{cause}, and stayed high")
         else:
             text = f"{cause}; {_spike_remedy(view, spike, run)}"
@@ -44,14 +43,15 @@ def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
         present_scale = 1.0 if view.config is None else view.config.lr_scale
         lr_scale = max(LR_SCALE_MIN, present_scale / 2)
         return f"no checkpoint from before it is left; if it lasts, use `atoll set {run} lr-scale={lr_scale:g}`"
-    return (
-        f"if it lasts, {_pause_first(view)}return to the checkpoint before it with `atoll rollback {run} --to "
-        f"{max(slots)} --skip-data`"
-    )
+    return f"if it lasts, return to the checkpoint before it with {_rollback(view, run, f'{max(slots)} --skip-data')}"
 
 
-def _pause_first(view: RunView) -> str:
-    return "pause the run and " if view.phase.has_syncer else ""
+def _rollback(view: RunView, run: str, target: str) -> str:
+    """Return the commands that take a run back to a checkpoint."""
+    rollback = f"`atoll rollback {run} --to {target}`"
+    if not view.phase.has_syncer:
+        return rollback
+    return f"`atoll pause {run}`, {rollback} and `atoll resume {run}`"
 
 
 def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
@@ -68,7 +68,6 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
     if newest.loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), noise):
         return None
     return (
-        f"the evaluation rose from {best} to {newest}; to return to the best "
-        f"stored model, {_pause_first(view)}use `atoll rollback {run} --to best`; if the earlier result is wrong, use "
-        f"`atoll eval {run} --reset`"
+        f"the evaluation rose from {best} to {newest}; to return to the best stored model, use "
+        f"{_rollback(view, run, 'best')}; if the earlier result is wrong, use `atoll eval {run} --reset`"
     )

@@ -33,11 +33,12 @@ class Alerts:
     store_problem: Problem | None = None
     """A failure of the store. It cannot be on the tape, so only the syncer's own view has it."""
     wasted: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """Maps each notice about wasted work to the learners that it concerns. It ends when one of them does."""
+    """Maps each notice about wasted work to its learners. It is cleared when one of them rejoins or ends early."""
     harms: dict[str, int] = field(default_factory=dict)
     """The time of each event that has made the model worse. Extending the run or rolling it back clears them."""
     unused_since_ns: int = 0
     """Time at which the syncer has reported a checkpoint that the run does not use."""
+    _unused_cause: str = ""
     refusals: dict[str, RefusalLine] = field(default_factory=dict)
     """The newest refusal of each learner that has not joined since, by its name or else by @SITE."""
     earlier: dict[str, str] = field(default_factory=dict)
@@ -61,7 +62,8 @@ class Alerts:
                 self.add_earlier(previous.kind.value, previous.cause)
         for problem in problems:
             self.earlier.pop(problem.kind.value, None)
-            if problem.kind is ProblemKind.UNUSED_CHECKPOINT and not self.unused_since_ns:
+            if problem.kind is ProblemKind.UNUSED_CHECKPOINT and problem.cause != self._unused_cause:
+                self._unused_cause = problem.cause
                 self.unused_since_ns = now_ns
         self.problems = problems
 

@@ -22,7 +22,7 @@ class Merge(NamedTuple):
 
 @dataclass(slots=True)
 class DataGaps:
-    """The gaps that have ended. One that lasts is an absence."""
+    """Finished gaps in each site's data. An ongoing gap is reported as an absence."""
 
     first_slot: int | None = None
     _missed_slots: Counter[str] = field(default_factory=Counter)

@@ -221,7 +221,7 @@ class History:
         return mean_losses(sums[stride - 1 :: stride])
 
     def lasting_continuations(self) -> list[Continuation]:
-        """Return those that have led to the present model, newest first. A rollback undoes any that it skips."""
+        """Return the continuations that led to the present model, newest first. A rollback undoes any that it skips."""
         lasting = []
         restored_slot = math.inf
         for continuation in reversed(self.continuations):

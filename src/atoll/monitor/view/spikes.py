@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import pairwise
 from statistics import median
 
@@ -28,7 +29,19 @@ RISE_MIN = 0.5
 """A spike exceeds the usual loss by at least this share of it, and by at least this much."""
 CALM_SHARE = 0.25
 """A spike begins where the loss has exceeded the usual one by this share of the allowed rise."""
+FAR_LARGER_FACTOR = 2
+"""While a spike lasts, it passes to a learner whose rise is larger by this factor."""
+ALERT_S = 24 * 3600.0
+"""Time after which a loss that stays high counts as the usual one, so that further spikes are found."""
 SPIKES_MAX = 16
+
+
+class SpikeState(Enum):
+    """What has become of a spike."""
+
+    RECENT = auto()
+    STAYED_HIGH = auto()
+    RECOVERED = auto()
 
 
 @dataclass(slots=True)
@@ -43,7 +56,11 @@ class Spike:
     peak_loss: float
     recovered_loss: float
     """The spike is over once the loss is below this, and no other learner's loss is still high."""
-    is_over: bool = False
+    state: SpikeState = SpikeState.RECENT
+
+    @property
+    def is_over(self) -> bool:
+        return self.state is SpikeState.RECOVERED
 
 
 @dataclass(slots=True)
@@ -85,6 +102,10 @@ class LossTrend:
         noise = rises[0] if len(self.earlier) < OUTLIER_REPORTS else rises[1]
         return max(RISE_MIN, RISE_SHARE_MIN * abs(self.usual_loss), NOISE_FACTOR * noise)
 
+    @property
+    def recovered_loss(self) -> float:
+        return self.usual_loss + self.allowed_rise / 2
+
     def has_risen(self, loss: float, share: float = 1.0) -> bool:
         """Return whether a loss exceeds the usual one by this share of the allowed rise."""
         if len(self.earlier) < USUAL_REPORTS:
@@ -99,7 +120,7 @@ class LossTrend:
 
 @dataclass(slots=True)
 class LossSpikes:
-    """The spikes that are part of the present model, oldest first. Only the newest may still last."""
+    """The spikes that are part of the present model, oldest first. Only the newest may be recent."""
 
     spikes: list[Spike] = field(default_factory=list)
     undone: list[Spike] = field(default_factory=list)
@@ -108,25 +129,52 @@ class LossSpikes:
 
     def add_loss(self, name: str, loss: float, now_ns: int, slot: int) -> None:
         """Add the mean loss of a learner's newest report. `slot` is the newest closed one."""
+        self._accept_old_spike(now_ns)
         trend = self.trends.setdefault(name, LossTrend())
         trend.add(loss)
         if not trend.has_risen(loss, CALM_SHARE):
             trend.calm_slot = slot
-        if self.spikes and not self.spikes[-1].is_over:
-            self._follow(self.spikes[-1], name, trend)
+        recent = self._recent_spike()
+        if recent is not None:
+            self._raise_peak(recent, name, trend)
         elif trend.has_risen(min(trend.newest)):  # Two hard batches in a row are still noise.
-            recovered_loss = trend.usual_loss + trend.allowed_rise / 2
-            self.spikes.append(Spike(name, now_ns, trend.calm_slot, trend.usual_loss, trend.loss, recovered_loss))
+            self.spikes.append(Spike(name, now_ns, trend.calm_slot, trend.usual_loss, trend.loss, trend.recovered_loss))
             del self.spikes[:-SPIKES_MAX]
+        for spike in self.spikes:
+            if self._has_recovered(spike, name, trend):
+                spike.state = SpikeState.RECOVERED
 
-    def _follow(self, spike: Spike, name: str, trend: LossTrend) -> None:
-        """Update a spike by its learner's loss, or by any other while that learner is gone."""
-        own_trend = self.trends.get(spike.learner)
-        if name != spike.learner and own_trend is not None and not own_trend.is_offline:
+    def _recent_spike(self) -> Spike | None:
+        return next((spike for spike in self.spikes if spike.state is SpikeState.RECENT), None)
+
+    def _accept_old_spike(self, now_ns: int) -> None:
+        spike = self._recent_spike()
+        if spike is not None and now_ns - spike.start_ns > ALERT_S * 1e9:
+            spike.state = SpikeState.STAYED_HIGH
+            for trend in self.trends.values():
+                trend.earlier = []
+
+    def _raise_peak(self, spike: Spike, name: str, trend: LossTrend) -> None:
+        """Update a spike's peak. The spike keeps its beginning, because a rollback must go back to that."""
+        if self._is_measured_by(spike, name):
+            spike.peak_loss = max(spike.peak_loss, trend.loss)
             return
-        spike.peak_loss = max(spike.peak_loss, trend.loss)
-        if trend.loss < spike.recovered_loss:
-            spike.is_over = not any(other.is_spiking for other in self.trends.values() if not other.is_offline)
+        rise = spike.peak_loss - spike.usual_loss
+        if trend.is_spiking and trend.loss - trend.usual_loss > FAR_LARGER_FACTOR * rise:
+            spike.learner = name
+            spike.usual_loss = trend.usual_loss
+            spike.peak_loss = trend.loss
+            spike.recovered_loss = trend.recovered_loss
+
+    def _has_recovered(self, spike: Spike, name: str, trend: LossTrend) -> bool:
+        if spike.is_over or not self._is_measured_by(spike, name) or trend.loss >= spike.recovered_loss:
+            return False
+        return not any(other.is_spiking for other in self.trends.values() if not other.is_offline)
+
+    def _is_measured_by(self, spike: Spike, name: str) -> bool:
+        """Return whether this is the spike's learner, or any other while that one is gone."""
+        own_trend = self.trends.get(spike.learner)
+        return name == spike.learner or own_trend is None or own_trend.is_offline
 
     def on_state(self, name: str, state: ObservedState) -> None:
         """Record that a learner has ended its session, or that its losses no longer count."""

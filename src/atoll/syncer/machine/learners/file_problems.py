@@ -105,7 +105,7 @@ def unleased_repeats(name: str, request: DataRequest, earlier_samples: int) -> P
         "while it had no lease"
     )
     if request.unleased_samples == earlier_samples:
-        return Problem(cause, remedy="")
+        return Problem(cause, remedy=None)
     return Problem(cause, "if this lasts, check its link to the syncer, and that all sites have the same files")
 
 

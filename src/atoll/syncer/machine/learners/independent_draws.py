@@ -48,8 +48,9 @@ def report_repeats(ctx: Context, roster: Roster) -> None:
         )
         orders = sum(other.copies for other in current if _is_same_data(other, draw))
         if share >= REPEATS_MIN:
-            found.append(_Repeats(orders > 1, share, draw))
-    ctx.set_problem(ProblemKind.REPEATS, max(found).as_problem() if found else None)
+            found.append(_Repeats(is_ongoing=orders > 1, share=share, draw=draw))
+    worst = max(found, key=lambda repeats: (repeats.is_ongoing, repeats.share), default=None)
+    ctx.set_problem(ProblemKind.REPEATS, None if worst is None else worst.as_problem())
 
 
 class _Repeats(NamedTuple):
@@ -62,7 +63,7 @@ class _Repeats(NamedTuple):
     def as_problem(self) -> Problem:
         if not self.is_ongoing:
             cause = f"about {self.share:.0%} of the samples were repeats, in data that the learners drew independently"
-            return Problem(cause, "", kind=ProblemKind.REPEATS)
+            return Problem(cause, remedy=None, kind=ProblemKind.REPEATS)
         cause = (
             f"about {self.share:.0%} of the samples so far were repeats, because the learners draw them independently"
         )

@@ -17,13 +17,13 @@ from atoll.method.weighting import FRESH_ROUNDS
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.protocol.notice_rules import HARMFUL_OUTAGE_SHARE
+from atoll.storage.tape.records import ShortOutageLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.slots import rules
-from atoll.storage.tape.records import ShortOutageLine
 
-UNMERGED_ROUNDS = 2
+BUDGETED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
 COSTLY_ROUNDS = 10
 """Length of the shortest outage that is reported. Steps without merges lower the loss far less than others do."""
@@ -258,7 +258,7 @@ class RunProgress:
         timed = [member for member in self._roster.ready() if member.tokens_per_ns]
         lags_ns = [member.unmerged_ns for member in timed]
         # Work that has waited for many rounds may never be merged, so it must not use up the budget.
-        usual_max_ns = UNMERGED_ROUNDS * self._config.interval * step_ns
+        usual_max_ns = BUDGETED_ROUNDS * self._config.interval * step_ns
         # The smallest lag always counts in full. Otherwise a run whose uploads are all late would never end.
         lag_max_ns = max(usual_max_ns, min(lags_ns, default=0.0))
         total_tokens = 0.0
