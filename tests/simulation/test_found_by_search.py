@@ -342,6 +342,16 @@ def test_rare_ends__break_no_rule(seed: int) -> None:
     run_plan(draw(seed))
 
 
+def test_slow_copies__an_update_does_not_cover_the_last_moment_for_a_capture_in_every_round() -> None:
+    """A copy takes a third of a round. Each capture waited until an update was being copied: 24% were merged."""
+    slow = LearnerSpec(name="slow", step_ns=160 * MS, jitter=0.0, tokens=4888, copy_ns=337 * MS)
+    learners = [slow, LearnerSpec(name="l1", step_ns=80 * MS, jitter=0.0)]
+    settings: dict[str, Any] = {"fragments": 3, "interval": 3, "overlap": 1, "stretch_max": 2}
+    world = World(seed=1, learners=learners, steps=600, fragment_values=10_000, merge_ns=200 * MS, **settings)
+    world.run()
+    assert len(merged_slots(world, "slow")) > 0.4 * len(merged_slots(world, "l1"))
+
+
 def test_shards_that_are_farther_than_half_an_interval__break_no_rule() -> None:
     run_plan(draw(1798870324))
 

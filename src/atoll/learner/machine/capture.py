@@ -7,7 +7,8 @@ closes in 80 ms, the fragment is captured now.
 The planner considers, in this order:
 
 1. fragments that have missed their turn, longest unmerged first, each for its next slot that the bytes can reach.
-   They go early only if the uplink cannot carry all fragments, because the update of an early capture is late
+   The update of an early capture is late, so they go early only if the uplink cannot carry all fragments, or if
+   they have missed a second turn
 2. the fragments of the coming slots that cannot wait for the next boundary, in slot order
 
 It captures only what can still be merged: the fragment's last contribution is settled, its anchor will be at most
@@ -36,6 +37,8 @@ ERROR_MARGIN_FACTOR = 2
 """Margin for a slot's predicted closing time, in multiples of the mean prediction error."""
 SATURATED_LOAD = 0.8
 """Share of a round that the uploads of all fragments take, above which no idle time of the uplink may be wasted."""
+MISSED_TURNS_MAX = 2
+"""Missed turns after which a fragment no longer waits for the last moment, which an update's copy may always cover."""
 STARVATION_FACTOR = 2
 """A fragment starves if it has been unmerged for this many times as long as any other."""
 RESERVATION_ROUNDS = 2
@@ -112,7 +115,7 @@ class CapturePlanner:
                 # If this fragment starves, keep the uplink free for it, and capture no less urgent fragment.
                 if view.settled and self._has_reserved_uplink(fragment):
                     break
-            elif uplink.has_room_for(view.size_bytes) and self._is_due(slot, uplink, view.size_bytes):
+            elif uplink.has_room_for(view.size_bytes) and self._is_due(view, slot, uplink):
                 uplink.enqueue_capture(view.size_bytes)
                 chosen[fragment] = slot
         if not chosen and self._horizon.probe:
@@ -120,12 +123,15 @@ class CapturePlanner:
             return self._plan_probe(uplink)
         return list(chosen.items())
 
-    def _is_due(self, slot: int, uplink: _Uplink, size_bytes: int) -> bool:
+    def _is_due(self, view: FragmentView, slot: int, uplink: _Uplink) -> bool:
         """Return whether to capture for a slot now, rather than at a later boundary."""
-        if self._cannot_wait(slot, uplink.arrival_ns(size_bytes)):
+        if self._cannot_wait(slot, uplink.arrival_ns(view.size_bytes)):
+            return True
+        unmerged_slots = self._horizon.closed - max(view.last_merged_slot, self._horizon.joined_slot)
+        if unmerged_slots >= MISSED_TURNS_MAX * self._config.fragments:
             return True
         round_ns = self._config.fragments * self._horizon.slot_interval_ns
-        return uplink.transfer_ns(sum(view.size_bytes for view in self._fragments)) >= SATURATED_LOAD * round_ns
+        return uplink.transfer_ns(sum(other.size_bytes for other in self._fragments)) >= SATURATED_LOAD * round_ns
 
     def _first_reachable_slot(self, fragment: int, slots: list[int], uplink: _Uplink) -> int | None:
         """Return the first of `slots` in which the fragment can still be merged."""
