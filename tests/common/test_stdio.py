@@ -62,6 +62,23 @@ def test_streams__that_take_nothing_do_not_end_a_run(shell, tmp_path):
     assert (tmp_path / "end").exists()
 
 
+@pytest.mark.parametrize("shell", ["2>/dev/full", "2> >(true)", "2>&-"])
+@pytest.mark.parametrize("status", [0, 3])
+def test_a_lost_warning__does_not_change_the_exit_status_of_a_script(shell: str, status: int) -> None:
+    done = python(
+        f"""
+        import logging, sys
+        from atoll.learner.endings import report_failed_join
+        with report_failed_join():
+            logging.getLogger("atoll").warning("a warning")
+        sys.exit({status})
+        """,
+        shell=shell,
+        PYTHONUNBUFFERED="",
+    )
+    assert done.returncode == status
+
+
 @pytest.mark.parametrize("is_long_running", [True, False])
 def test_streams__another_encoding_is_no_error(is_long_running):
     done = python(

@@ -59,6 +59,15 @@ def test_value_on_a_gpu__is_read_beside_training() -> None:
     assert not device.waits
 
 
+def test_missing_loss__is_the_newest_one() -> None:
+    values = step_values()
+    reported = []
+    for loss in (None, 3.0, None, 2.0, None):
+        values.add_batch(4, loss)
+        reported.append(values.end_step()[1])
+    assert reported == [None, 3.0, 3.0, 2.0, 2.0]
+
+
 def test_loss_on_a_gpu__is_reported_late__and_only_the_first_is_waited_for() -> None:
     device = Device(lag=2)
     values = step_values()

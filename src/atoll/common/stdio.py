@@ -6,6 +6,7 @@ each make `print` fail in the middle of a run.
 
 from __future__ import annotations
 
+import atexit
 import errno
 import io
 import logging
@@ -16,7 +17,8 @@ import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache
 from types import FrameType
 from typing import TYPE_CHECKING, TextIO, TypeVar
 
@@ -111,6 +113,23 @@ def silence(stream: TextIO) -> None:
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, stream.fileno())
     os.close(devnull)
+
+
+@cache
+def drop_unwritten_stderr_at_exit() -> None:
+    """Keep lines that stderr could not take from changing the exit status of a user's script.
+
+    Python keeps them in its buffer, and exits with status 120 if its last flush fails.
+    """
+    atexit.register(_flush_stderr)
+
+
+def _flush_stderr() -> None:
+    with suppress(AttributeError, ValueError):  # The script may have removed or closed stderr.
+        try:
+            sys.stderr.flush()
+        except OSError:
+            silence(sys.stderr)
 
 
 def _safe_stream(stream: TextIO | None, fd: int, *, is_long_running: bool) -> TextIO:

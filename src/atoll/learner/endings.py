@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from atoll import errors
 from atoll.common.script_events import Ending, has_launcher, report_end
+from atoll.common.stdio import drop_unwritten_stderr_at_exit
 from atoll.learner.machine.events import End, EndKind
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -113,6 +114,7 @@ def report_error(ending: Ending, error: BaseException | None) -> None:
 @contextlib.contextmanager
 def report_failed_join() -> Iterator[None]:
     """Send an exception of this block to the launcher, because the script may swallow it."""
+    drop_unwritten_stderr_at_exit()  # Every script passes here before Atoll logs its first line.
     try:
         yield
     except BaseException as error:

@@ -1,7 +1,8 @@
 """Validates and collects the tokens, losses and metrics of steps, without waiting for the accelerator.
 
 A value on an accelerator reaches the host a few steps late. Until then, the newest known value stands in for it. Only
-the very first loss and token count are waited for, because nothing could stand in for them.
+the very first loss and token count are waited for, because nothing could stand in for them. The newest loss also stands
+in for a missing one, because many scripts pass theirs only when they log.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ class StepValues:
         # Correct earlier estimates, but report at least one token, or the step would not count.
         tokens = max(1, estimate + self._unreported_tokens)
         self._unreported_tokens -= tokens - estimate
-        return tokens, self._loss if has_loss else None
+        return tokens, self._loss
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the newest metrics."""
