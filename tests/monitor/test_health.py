@@ -22,9 +22,9 @@ from atoll.monitor.display.metrics import MetricsPages, RunCollector
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import WASTED, Announce
 from atoll.protocol.problems import Problem, ProblemKind
-from atoll.protocol.reasons import ReasonCode
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.directory.terms import announce_standby, announce_takeover, read_standby
-from atoll.storage.tape.records import LeaseLine, NoticeLine, ProblemsLine, RefusalLine
+from atoll.storage.tape.records import LeaseLine, MemberLine, NoticeLine, ProblemsLine, RefusalLine
 from atoll.syncer.machine.events import SettingsRequested, ShardSilence, SiteLockedOut
 from atoll.syncer.serving.refusal_log import RECENT_MAX, RefusalLog
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -231,6 +231,40 @@ def test_missing_data__stays_in_the_summary__after_its_site_is_back(gap: str, pr
     shares = [int(share) for text in final_problems(world) for share in re.findall(r"missing for (\d+)%", text)]
     assert shares == [pytest.approx(52, abs=8)] * private
     assert ("the data of b was missing" in status(fold(tape_of(world))).headline) == private
+
+
+def test_missing_data__leaves_the_summary__with_a_rollback_of_its_gap() -> None:
+    world = make_world(equal(2, private=True))
+    world.at(8 * S, lambda: world.crash("l1", back_after_ns=12 * S))
+    assert any("was missing" in text for text in status(view_at(world, 22)).warnings)
+    oldest = world.syncer.snapshot().committed.ancestors()[0]
+    assert oldest.now_ns < 8 * S
+    assert world.syncer.roll_back(oldest, ReasonCode.ROLLED_BACK)
+    assert final_problems(world) == []
+
+
+@pytest.mark.parametrize("private", [False, True])
+def test_a_site_that_stays_away_from_a_reopened_run__is_missed_only_for_its_data(private: bool) -> None:
+    world = make_world(equal(2, private=private))
+    world.at(5 * S, lambda: world.agents["l1"].learner.terminate(yielding=False))
+    view_at(world, 7)
+    assert world.syncer.roll_back(world.syncer.snapshot().committed.ancestors()[-1], ReasonCode.ROLLED_BACK)
+    view_at(world, 20)
+    view = RunView()
+    for line in tape_of(world):
+        is_its_end = isinstance(line, MemberLine) and (line.session.name, line.state) == ("l1", "ended")
+        view.feed(replace(line, reason=Reason(ReasonCode.FINISHED)) if is_its_end else line)
+    assert problems(view) == ({"warning absent l1"} if private else set())
+
+
+def test_past_problems_of_two_sites__both_stay_in_the_summary() -> None:
+    view = view_at(make_world(equal(2)), 5)
+    for name, files in (("l0", 1), ("l0", 400), ("l1", 1)):
+        problem = Problem(f"{name} cannot read {files} files", "repair them", kind=ProblemKind.FILES, subject=name)
+        view.feed(ProblemsLine(view.last_ns, (problem,)))
+    view.feed(ProblemsLine(view.last_ns, ()))
+    causes = {finding.text.removeprefix("earlier in the run: ") for finding in summary_findings(view, "run")}
+    assert causes == {"l0 cannot read 400 files", "l1 cannot read 1 files"}
 
 
 def test_the_console__warns_once_of_missing_data__and_keeps_it_in_its_progress_lines() -> None:

@@ -21,7 +21,7 @@ from atoll.monitor.view import run_view as view_module
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, ReportLine, SessionEndLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.faults import FaultWorld
 from tests.simulation.random_plans import draw
@@ -89,6 +89,17 @@ def test_losses__are_means_between_points() -> None:
     points = view.history.losses(10)
     assert 10 <= len(points) <= 20
     assert all(loss == pytest.approx(1.0 / view_tokens(view), rel=1e-6) for _, _, loss in points)
+
+
+def test_losses__are_not_diluted_by_a_learner_without_one() -> None:
+    lines = [
+        replace(line, loss_sum=0.0 if line.session.name == "l1" else 2.8 * line.tokens)
+        if isinstance(line, ReportLine)
+        else line
+        for line in tape_of(world(equal(2)))
+        if not isinstance(line, SessionEndLine)
+    ]
+    assert {round(point.loss, 6) for point in fold(lines).history.losses()} == {2.8}
 
 
 def view_tokens(view: RunView) -> float:

@@ -147,6 +147,11 @@ def test_a_noisy_falling_loss__has_no_spike(seed: int, floor: float, noise: floa
     assert detected([loss * chance.gauss(1, noise) for loss in curve]).spikes == []
 
 
+@pytest.mark.parametrize("easy_reports", [3, 8, 25])
+def test_the_end_of_a_stretch_of_easy_data__is_no_spike(easy_reports: int) -> None:
+    assert detected([2.8] * 64 + [1.2] * easy_reports + [2.8] * 64).spikes == []
+
+
 def test_single_bad_batches__are_no_spike() -> None:
     assert detected([20.0 if report % 100 == 99 else 2.8 for report in range(400)]).spikes == []
 
@@ -162,7 +167,11 @@ def test_sudden_and_gradual_spikes__are_found_with_their_beginning(begin: int, r
     assert not spike.is_over
 
 
-@pytest.mark.parametrize("precursor", [[20.0], [9.9] * 6], ids=["one bad batch", "a short spike"])
+@pytest.mark.parametrize(
+    "precursor",
+    [[20.0], [9.9] * 6, [6.0, 2.8, 2.8, 6.0], [0.3, 2.8, 2.8, 0.3]],
+    ids=["one bad batch", "a short spike", "two hard batches", "two easy batches"],
+)
 def test_a_precursor__does_not_hide_the_next_spike(precursor: list[float]) -> None:
     spikes = detected([2.8] * 40 + precursor + [2.8] * 20 + [9.9] * 20).spikes
     assert [spike.calm_slot for spike in spikes if not spike.is_over] == [59 + len(precursor)]

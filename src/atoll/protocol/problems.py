@@ -54,6 +54,8 @@ class Problem:
     is_blocking: bool = False
     """Whether the run, or one of its sites, makes no progress until the problem is solved."""
     kind: ProblemKind = ProblemKind.OTHER
+    subject: str = ""
+    """Tells problems of one kind apart, such as those of two sites. It stays the same while the cause changes."""
 
     @property
     def is_past(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from enum import Enum, auto
 
@@ -43,7 +44,8 @@ def attendance(view: RunView) -> dict[str, Attendance]:
 def _attendance_of(view: RunView, name: str, session: SessionView) -> Attendance:
     left_ns = _left_ns(view, name)
     if left_ns is not None:
-        is_planned = session.is_end_confirmed or view.history.reason_of(name).code in PLANNED_ENDS
+        code = view.history.reason_of(name).code
+        is_planned = session.is_end_confirmed or code in PLANNED_ENDS or code in GOOD_ENDS
         is_long_ago = view.phase.has_syncer and view.age_s(left_ns) > EXPECTED_BACK_S
         return Attendance.EXCUSED if is_planned or is_long_ago else Attendance.ABSENT
     if session.is_ready:
@@ -71,9 +73,15 @@ def _left_ns(view: RunView, name: str) -> int | None:
     for span in reversed(view.history.spans.get(name, [])):
         if span.state.is_online:
             break
-        if span.reason.code not in GOOD_ENDS:
+        if span.reason.code not in GOOD_ENDS or _has_continued_since(view, span.start_ns):
             left_ns = span.start_ns
     return left_ns
+
+
+def _has_continued_since(view: RunView, at_ns: int) -> bool:
+    """Return whether the run was reopened after this moment, and its learners have had time to return."""
+    reopened_slots = [continuation.slot for continuation in view.history.continuations if continuation.now_ns >= at_ns]
+    return bool(reopened_slots) and view.progress.closed_slot > reopened_slots[0] + UNMERGED_ROUNDS * view.fragments
 
 
 def _find_successors(view: RunView) -> dict[str, str]:
@@ -138,6 +146,8 @@ def _how_to_return(view: RunView, name: str) -> str:
     code = view.history.reason_of(name).code
     if code is ReasonCode.LOCKED_OUT:
         return "give its site a valid ticket with `atoll ticket`, and start it again"
+    if code in GOOD_ENDS:
+        return "it ended with the run, so start it again; on another machine, it needs a new ticket"
     if code is ReasonCode.YIELDED:
         return "it returns when its machine is idle, so move that data if this is rare"
     if code is ReasonCode.NEW_RECIPE:
@@ -180,9 +190,11 @@ def _describe_absent_data(view: RunView, name: str) -> Finding:
 
 def find_data_gaps(view: RunView) -> Iterator[Finding]:
     """Report the data that was missing for much of the run, although its learner has come back."""
-    gaps = view.data_gaps
-    slots = view.progress.closed_slot - (gaps.first_slot or 0)
-    for owner, missed_slots in gaps.missed_slots(view.sessions).most_common():
+    missed: Counter[str] = Counter()
+    for gap in view.data_gaps.find(view.sessions):
+        missed[gap.owner] += view.history.lasting_slots(gap.start_slot, gap.end.slot)
+    slots = view.history.lasting_slots(view.data_gaps.first_slot or 0, view.progress.closed_slot)
+    for owner, missed_slots in missed.most_common():
         share = min(1.0, missed_slots / max(1, slots))
         if share < HARMFUL_SHARE:
             return

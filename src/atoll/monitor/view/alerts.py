@@ -59,9 +59,9 @@ class Alerts:
             if previous.is_blocking:
                 self.unblocked_ns = now_ns
             elif previous.kind in HARMFUL_KINDS:
-                self.add_earlier(previous.kind.value, previous.cause)
+                self.add_earlier(_subject_of(previous), previous.cause)
         for problem in problems:
-            self.earlier.pop(problem.kind.value, None)
+            self.earlier.pop(_subject_of(problem), None)
             if problem.kind is ProblemKind.UNUSED_CHECKPOINT and problem.cause != self._unused_cause:
                 self._unused_cause = problem.cause
                 self.unused_since_ns = now_ns
@@ -115,6 +115,10 @@ class Alerts:
     def _end_notice(self, text: str) -> None:
         cause, _, _ = text.partition("; ")  # The remedy no longer applies.
         self.add_earlier(text, cause)
+
+
+def _subject_of(problem: Problem) -> str:
+    return f"{problem.kind} {problem.subject}"
 
 
 def _add_bounded(entries: dict[str, Entry], key: str, entry: Entry) -> None:

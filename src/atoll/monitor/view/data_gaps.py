@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -20,15 +19,27 @@ class Merge(NamedTuple):
     session: SessionId
 
 
+class Gap(NamedTuple):
+    """The slots between two merges of a site."""
+
+    start_slot: int
+    end: Merge
+
+    @property
+    def owner(self) -> str:
+        """The site, or the learner if it has no ticket of its own."""
+        return _owner_of(self.end.session.name)
+
+
 @dataclass(slots=True)
 class DataGaps:
     """Finished gaps in each site's data. An ongoing gap is reported as an absence."""
 
     first_slot: int | None = None
-    _missed_slots: Counter[str] = field(default_factory=Counter)
+    _gaps: list[Gap] = field(default_factory=list)
+    _late_starts: list[Gap] = field(default_factory=list)
+    """The slots before each late site with shared data. Only later reads show whether it has a source of its own."""
     _last_merges: dict[str, Merge] = field(default_factory=dict)
-    _late_starts: dict[Merge, int] = field(default_factory=dict)
-    """The slots before the first merge of each late site with shared data. Only later reads show if it has its own."""
 
     def add_merge(
         self, merge: Merge, sessions: Mapping[SessionId, SessionView], fragments: int, *, is_private: bool
@@ -39,21 +50,17 @@ class DataGaps:
         owner = _owner_of(merge.session.name)
         previous = self._last_merges.get(owner)
         self._last_merges[owner] = merge
-        gap_slots = merge.slot - (self.first_slot if previous is None else previous.slot)
-        if gap_slots <= UNMERGED_ROUNDS * fragments:
+        start_slot = self.first_slot if previous is None else previous.slot
+        if merge.slot - start_slot <= UNMERGED_ROUNDS * fragments:
             return
         if is_private or (previous is not None and _has_own_source(sessions, previous, merge)):
-            self._missed_slots[owner] += gap_slots
+            self._gaps.append(Gap(start_slot, merge))
         elif previous is None:
-            self._late_starts[merge] = gap_slots
+            self._late_starts.append(Gap(start_slot, merge))
 
-    def missed_slots(self, sessions: Mapping[SessionId, SessionView]) -> Counter[str]:
-        """Return the slots of all gaps, by site, or by learner if it has no ticket of its own."""
-        missed = self._missed_slots.copy()
-        for merge, gap_slots in self._late_starts.items():
-            if _has_brought_source(sessions, merge):
-                missed[_owner_of(merge.session.name)] += gap_slots
-        return missed
+    def find(self, sessions: Mapping[SessionId, SessionView]) -> list[Gap]:
+        """Return the gaps in which no other site had that data."""
+        return self._gaps + [gap for gap in self._late_starts if _has_brought_source(sessions, gap.end)]
 
 
 def _owner_of(name: str) -> str:

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from atoll.monitor.view.counters import LossCurve, LossPoint, mean_losses
+from atoll.monitor.view.counters import LossCurve, LossEntry, LossPoint, mean_losses
 from atoll.monitor.view.states import ObservedState
 from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, QuorumLine, SlotLine
@@ -108,6 +108,10 @@ class History:
     loss_tokens: list[int] = field(default_factory=list)
     """Tokens that all learners had computed at each time in `loss_ns`."""
     loss_sums: list[float] = field(default_factory=list)
+    """Sum of the losses of these tokens. A token whose loss does not count has the mean of the others."""
+    _counted: LossEntry = field(default_factory=lambda: LossEntry(0, 0.0))
+    """The losses that counted up to the newest point."""
+    _newest_loss: float = 0.0
     curves: defaultdict[str, LossCurve] = field(default_factory=lambda: defaultdict(LossCurve))
     """Loss of each learner over all its sessions."""
     continuations: list[Continuation] = field(default_factory=list)
@@ -159,13 +163,18 @@ class History:
         self.notices.append((now_ns, text))
         del self.notices[:-NOTICES_MAX]
 
-    def add_loss(self, now_ns: int, tokens: int, loss_sum: float) -> None:
-        """Add the totals of the run at this time, unless no tokens are new."""
-        if self.loss_tokens and tokens <= self.loss_tokens[-1]:
+    def add_loss(self, now_ns: int, tokens: int, counted: LossEntry) -> None:
+        """Add the run's totals at this time, unless no tokens are new. `counted` is the part whose loss counts."""
+        previous_tokens = self.loss_tokens[-1] if self.loss_tokens else 0
+        previous_sum = self.loss_sums[-1] if self.loss_sums else 0.0
+        if tokens <= previous_tokens:
             return
+        if counted.tokens > self._counted.tokens:
+            self._newest_loss = (counted.loss_sum - self._counted.loss_sum) / (counted.tokens - self._counted.tokens)
+            self._counted = counted
         self.loss_ns.append(now_ns)
         self.loss_tokens.append(tokens)
-        self.loss_sums.append(loss_sum)
+        self.loss_sums.append(previous_sum + (tokens - previous_tokens) * self._newest_loss)
 
     # ------------------------------------------------------------ thinning out
 
@@ -233,12 +242,19 @@ class History:
 
     def is_undone(self, slot: int) -> bool:
         """Return whether a rollback has removed the training after this slot from the model."""
-        continuations = self.lasting_continuations()
-        return any(
-            continuation.checkpoint_slot <= slot <= continuation.slot
-            for continuation in continuations
+        return any(first <= slot <= last for first, last in self._undone_spans())
+
+    def lasting_slots(self, start: int, stop: int) -> int:
+        """Return how many slots after `start` and up to `stop` are part of the present model."""
+        overlaps = (min(stop, last) - max(start, first) for first, last in self._undone_spans())
+        return stop - start - sum(overlap for overlap in overlaps if overlap > 0)
+
+    def _undone_spans(self) -> list[tuple[int, int]]:
+        return [
+            (continuation.checkpoint_slot, continuation.slot)
+            for continuation in self.lasting_continuations()
             if continuation.checkpoint_slot is not None
-        )
+        ]
 
     def reason_of(self, name: str) -> Reason:
         """Return the reason for a learner's newest state. It is LEFT if the view has dropped the learner."""

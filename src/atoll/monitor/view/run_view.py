@@ -14,6 +14,7 @@ import msgspec
 
 from atoll.common.units import format_quantity
 from atoll.monitor.view.alerts import Alerts
+from atoll.monitor.view.counters import LossEntry
 from atoll.monitor.view.data_gaps import DataGaps, Merge
 from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.history import Continuation, History
@@ -406,7 +407,7 @@ class RunView:
         self.progress.on_quorum(line)
         self.history.on_quorum(line, self.config.fragment_of(line.slot))
         if self.work.loss_tokens:
-            self.history.add_loss(line.now_ns, self.work.tokens, self.work.loss_sum)
+            self.history.add_loss(line.now_ns, self.work.tokens, LossEntry(self.work.loss_tokens, self.work.loss_sum))
 
     def _on_closed(self, line: ClosedLine) -> None:
         self.history.on_closed(line)

@@ -100,7 +100,10 @@ class LossTrend:
     def allowed_rise(self) -> float:
         rises = sorted((after - before for before, after in pairwise(self.earlier)), reverse=True)
         noise = rises[0] if len(self.earlier) < OUTLIER_REPORTS else rises[1]
-        return max(RISE_MIN, RISE_SHARE_MIN * abs(self.usual_loss), NOISE_FACTOR * noise)
+        least_rise = max(RISE_MIN, RISE_SHARE_MIN * abs(self.usual_loss))
+        # A loss far above all earlier ones is no noise, however much those have jumped.
+        record_rise = max(self.earlier) - self.usual_loss + least_rise
+        return max(least_rise, min(NOISE_FACTOR * noise, record_rise))
 
     @property
     def recovered_loss(self) -> float:
@@ -113,9 +116,13 @@ class LossTrend:
         rise = loss - self.usual_loss
         return rise > share * RISE_MIN and rise > share * self.allowed_rise
 
+    def is_spike(self, loss: float) -> bool:
+        """Return whether a loss has risen, and has not merely returned from a stretch of easy data."""
+        return self.has_risen(loss) and loss > median(self.earlier) + RISE_MIN
+
     @property
     def is_spiking(self) -> bool:
-        return bool(self.newest) and self.has_risen(self.loss)
+        return bool(self.newest) and self.is_spike(self.loss)
 
 
 @dataclass(slots=True)
@@ -137,7 +144,7 @@ class LossSpikes:
         recent = self._recent_spike()
         if recent is not None:
             self._raise_peak(recent, name, trend)
-        elif trend.has_risen(min(trend.newest)):  # Two hard batches in a row are still noise.
+        elif trend.is_spike(min(trend.newest)):  # Two hard batches in a row are still noise.
             self.spikes.append(Spike(name, now_ns, trend.calm_slot, trend.usual_loss, trend.loss, trend.recovered_loss))
             del self.spikes[:-SPIKES_MAX]
         for spike in self.spikes:

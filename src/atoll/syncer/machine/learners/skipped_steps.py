@@ -23,7 +23,7 @@ class SkippedSteps:
         key = f"skips of {name}"
         self._skipping[key] = (member, member.liveness.steps_seen)
         cause = f"{name} adds nothing, because its steps are skipped or have tokens=0"
-        self._ctx.set_problem(key, Problem(cause, SKIPS_REMEDY, kind=ProblemKind.SKIPPED_STEPS))
+        self._ctx.set_problem(key, Problem(cause, SKIPS_REMEDY, kind=ProblemKind.SKIPPED_STEPS, subject=name))
 
     def advance(self) -> None:
         """End the problems of learners that train again, or have ended."""
