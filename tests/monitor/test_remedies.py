@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
 from atoll.monitor.analysis.diagnostics import findings
 from atoll.monitor.analysis.finding import Finding, FindingKind, Severity
 from atoll.monitor.analysis.status import status
@@ -337,6 +338,7 @@ def test_a_site_that_missed_an_edit__is_corrected(wrong: dict[str, Any], kind: K
             ProblemKind.SITE_NETWORK,
             "NCCL_SOCKET_IFNAME",
         ),
+        ({"frozen": (0.5, -1.0, 0.0)}, {"frozen": (0.5, 1.0, 0.0)}, FindingKind.WASTED, "the same pretrained model"),
         ({"draw": Draw(2000, order=2)}, {"draw": Draw(2000, order=1)}, ProblemKind.REPEATS, "the same batch size"),
     ],
 )
@@ -363,6 +365,43 @@ def test_a_site_with_other_data__is_restarted_with_the_same() -> None:
     assert "restart those that you change" in await_alert(world, ProblemKind.OTHER_DATA)
     restart(world, "l1")
     read(l0="web", l1="web")
+    await_health(world)
+
+
+# ------------------------------------------------------------ the first model
+
+RESUMED = half_trained(loaded_weights("step-400"), 400, 100_000, "")
+
+
+def test_a_stalled_first_upload__is_replaced_by_another_site() -> None:
+    world = make_world(equal(1))
+    world.at(MS, lambda: world.agents["l0"].bulk.hold())
+    assert "or start another" in await_alert(world, ProblemKind.OTHER)
+    world.join(LearnerSpec(name="other"))
+    advance(world, 60)
+    assert world.syncer.core.fragments.seeded
+    world.agents["l0"].bulk.release()
+    await_health(world)
+
+
+def test_a_missing_checkpoint__comes_with_another_site() -> None:
+    world = make_world(equal(1, weights=missing_weights("base", "copy it")))
+    assert "start a site that has loaded it" in await_alert(world, ProblemKind.OTHER)
+    world.join(LearnerSpec(name="other", weights=loaded_weights("base")))
+    await_health(world)
+
+
+def test_an_adopting_run__gets_its_other_sites() -> None:
+    world = make_world(equal(1, weights=RESUMED), expected=2, adopt=1)
+    assert "start the other sites" in await_alert(world, ProblemKind.OTHER)
+    world.join(LearnerSpec(name="other"))
+    await_health(world)
+
+
+def test_an_adopting_run__gets_a_site_with_its_checkpoint() -> None:
+    world = make_world(equal(2), adopt=1)
+    assert "restart the site that has it" in await_alert(world, ProblemKind.OTHER)
+    restart(world, "l1", weights=RESUMED)
     await_health(world)
 
 
@@ -456,7 +495,7 @@ FOLLOWED_BY: dict[Kind, str] = {
     FindingKind.BOTTLENECK: "test_a_site_that_misses_merges__is_upgraded",
     FindingKind.DISAGREEMENT: "test_it_is_excluded_after_three_rounds__and_taken_back_when_it_recovers",
     FindingKind.REFUSED: "test_a_faulty_site__is_repaired",
-    FindingKind.WASTED: "test_a_notice_of_waste__ends_when_its_learner_leaves_for_good",
+    FindingKind.WASTED: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
     FindingKind.HARM: "test_an_outage__is_made_up_for_with_the_printed_length",
     FindingKind.OTHER_UNITS: "test_a_site_with_another_unit__is_corrected",
     FindingKind.WRONG_PACE: "test_a_strong_site_with_a_small_batch__gets_a_length_in_tokens",
