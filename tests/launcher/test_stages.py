@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from statistics import fmean
@@ -133,8 +134,10 @@ def test_the_guides_cooldown__is_forked_from_a_training_run__and_loads_without_a
 
     syncer = start_syncer("cooldown")
     command = start_atoll("resume", "cooldown", "--new-recipe", "--yes")
-    for process in (start_site("cooldown", 150), command, syncer):
+    for process in (start_site("cooldown", 150), command):
         output_of(process)
+    assert re.findall(r"the (\w+) model is in", output_of(syncer)) == ["unfinished", "final"]
+    assert "tokens since the fork" in output_of(start_atoll("status", "cooldown"))
     output_of(start_atoll("dashboard", "run", "cooldown", "--save", "both.html"))
 
     summary = json.loads((tmp_path / "cooldown/summary.json").read_text())

@@ -213,7 +213,7 @@ def _announce(prepared: PreparedRun, console: Console) -> None:
     if options.address and not urls_in(ticket.address):
         address += f" (port {prepared.port} here)"
     learners = count(options.learner_count(), "learner")
-    console.show(f"run {prepared.run_dir} {beginning}: syncer at {address}, {learners}")
+    console.show(f"run {prepared.run_dir} {beginning}: syncer at {address}, {learners} on this machine")
     command = _joining_command(options, is_on_this_machine=is_local(ticket, prepared.host))
     for line in how_to_join(prepared.run_dir, ticket, command, prepared.host, prepared.port):
         console.announce(line)

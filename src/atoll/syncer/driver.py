@@ -566,7 +566,7 @@ class SyncerServer:
         """Write the model and exit. If the run is not over, learners reconnect to the next syncer."""
         assert self._export is not None
         self._reserve.close()
-        await self._export.write_and_report()
+        await self._export.write_and_report(is_final=status == 0)
         self.lifetime.finish(status)
 
     async def _roll_back(self, target: Checkpoint) -> None:

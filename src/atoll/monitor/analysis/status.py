@@ -78,7 +78,7 @@ class RunStatus:
     checkpoint_age_s: float | None
     """None before the first checkpoint, if the newest is lost, and while the run has no syncer."""
     syncer_restarts: int
-    """Number of syncer restarts, including takeovers and resumes after a pause."""
+    """Number of syncer restarts, including takeovers and resumes after a plain pause."""
     learners: list[LearnerStatus]
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""
@@ -91,6 +91,8 @@ class RunStatus:
     """The run's plan in words, with any `lr-scale`."""
     site_changes: list[str] = field(default_factory=list)
     """How the batch and the optimizer of each kind of site differ from its script."""
+    is_fork: bool = False
+    """If so, `tokens` leaves out those of its parent."""
 
 
 def status(view: RunView) -> RunStatus:
@@ -132,6 +134,7 @@ def status(view: RunView) -> RunStatus:
         standby=_has_standby(view),
         warnings=_warnings(view, found),
         stages=[f"slot {line.slot}: {line.text}" for line in view.stages[-STAGES_MAX:]],
+        is_fork=view.config is not None and view.config.is_fork,
         plan=view.plan_text,
         site_changes=list(view.site_changes),
     )

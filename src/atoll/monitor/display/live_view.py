@@ -95,7 +95,8 @@ def _header(now: RunStatus) -> Text:
 
 def _figures(now: RunStatus, width: int) -> Text:
     """Return the run's main figures in one line, or else in two, so that no line ends within a phrase."""
-    training = f"{now.tokens:,} tokens at {_format_number(now.tokens_per_s, ',.0f')}/s"
+    unit = "tokens since the fork" if now.is_fork else "tokens"
+    training = f"{now.tokens:,} {unit} at {_format_number(now.tokens_per_s, ',.0f')}/s"
     training += f"  loss {_format_number(now.loss, '.3f')}"
     if now.evaluated is not None:
         training += f" (held-out {now.evaluated:.3f} at {_format_share(now.evaluated_at)})"

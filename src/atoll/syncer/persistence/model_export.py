@@ -31,7 +31,7 @@ class ModelExport:
         with suppress(OSError, DamagedError):  # `write_and_report` tries again, and reports the error.
             await self._export()
 
-    async def write_and_report(self) -> None:
+    async def write_and_report(self, *, is_final: bool) -> None:
         """Write the model, waiting for a failing store, and show its path. Raises RunError if the store stays away."""
         run = self._run_dir
         try:
@@ -43,7 +43,7 @@ class ModelExport:
             self._show(f"the model cannot be written: {error.damage}; {gather}use `atoll export {run} --to DIR`")
             return
         if path is not None:
-            self._show(f"the model is in {path}")
+            self._show(f"the {'final' if is_final else 'unfinished'} model is in {path}")
 
     async def _export(self) -> str | None:
         """Return the path of the newest model, after writing it if necessary; None if there is no checkpoint."""

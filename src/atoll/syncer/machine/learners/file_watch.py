@@ -122,7 +122,6 @@ class FileWatch:
         for key in self._keys - problems.keys():
             self._ctx.set_problem(key, None)
         for key, problem in problems.items():
-            self._ctx.set_problem(
-                key, None if problem is None else replace(problem, kind=ProblemKind.FILES, subject=key)
-            )
+            labeled = None if problem is None else replace(problem, kind=ProblemKind.FILES, subject=key)
+            self._ctx.set_problem(key, labeled)
         self._keys = set(problems)
