@@ -99,6 +99,8 @@ class Bulk:
         self._clock = clock
         self._on_progress = moved
         self.cuts = 0
+        self.chunks_end_ns = 0
+        """Time by which all chunks that have begun arrive. A chunk keeps the rate with which it began."""
         self._holds = 0
         self._paused: list[Transfer] = []
         self._running: list[Transfer] = []
@@ -131,6 +133,7 @@ class Bulk:
         # The slowest link on the path sets the duration.
         duration_ns = max((rate.chunk_ns(chunk_bytes) for rate in transfer._rates), default=0.0)
         transfer.busy_ns += duration_ns
+        self.chunks_end_ns = max(self.chunks_end_ns, self._clock.now_ns + int(duration_ns))
         if duration_ns == 0:  # Unlimited links move everything at once.
             chunk_bytes = transfer.total_bytes
         transfer.begun_bytes += chunk_bytes

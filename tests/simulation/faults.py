@@ -199,9 +199,12 @@ class FaultWorld(World):
         who = "" if fault.kind in SYNCER_FAULTS else fault.learner
         if fault.kind in ("syncer dies", "shard dies", *LOSSES, *STAGES):  # slots may then wait for a liveness timeout
             until_ns += self.config.liveness_timeout_ns + OPERATOR_NS * bool(self.plan.standbys)
-        self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
+        self._disturb(who, until_ns)
         self.struck.append(fault)
         self.coverage.struck(fault.kind, self.slot_states())
+
+    def _disturb(self, who: str, until_ns: int) -> None:
+        self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
 
     def _for(self, fault: Fault, undo: Callable[[], None]) -> None:
         """Undo it after its time, or when the run heals."""
@@ -422,6 +425,7 @@ class FaultWorld(World):
         def undo() -> None:
             for rate, bytes_per_s in zip(rates, before, strict=True):
                 _restore(rate, bytes_per_s)
+            self._disturb(agent.name, agent.bulk.chunks_end_ns)  # The fault lasts as long as its slow chunks.
 
         self._for(fault, undo)
 

@@ -352,6 +352,10 @@ def test_slow_copies__an_update_does_not_cover_the_last_moment_for_a_capture_in_
     assert len(merged_slots(world, "slow")) > 0.4 * len(merged_slots(world, "l1"))
 
 
+def test_checker__a_thin_link_has_not_healed_while_its_slow_chunk_moves() -> None:
+    run_plan(draw(1799147727))
+
+
 def test_shards_that_are_farther_than_half_an_interval__break_no_rule() -> None:
     run_plan(draw(1798870324))
 
