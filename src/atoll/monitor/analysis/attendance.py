@@ -9,6 +9,7 @@ from enum import Enum, auto
 from atoll.common.units import duration
 from atoll.monitor.analysis.finding import HARMFUL_SHARE, Finding, FindingKind, Severity, note_past_problem
 from atoll.monitor.view.data_gaps import UNMERGED_ROUNDS
+from atoll.monitor.view.history import StateSpan
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
@@ -42,11 +43,11 @@ def attendance(view: RunView) -> dict[str, Attendance]:
 
 
 def _attendance_of(view: RunView, name: str, session: SessionView) -> Attendance:
-    left_ns = _left_ns(view, name)
-    if left_ns is not None:
-        code = view.history.reason_of(name).code
-        is_planned = session.is_end_confirmed or code in PLANNED_ENDS or code in GOOD_ENDS
-        is_long_ago = view.phase.has_syncer and view.age_s(left_ns) > EXPECTED_BACK_S
+    departure = _find_departure(view, name)
+    if departure is not None:
+        has_finished = departure.reason.code in GOOD_ENDS
+        is_planned = has_finished or session.is_end_confirmed or view.history.reason_of(name).code in PLANNED_ENDS
+        is_long_ago = view.phase.has_syncer and view.age_s(departure.start_ns) > EXPECTED_BACK_S
         return Attendance.EXCUSED if is_planned or is_long_ago else Attendance.ABSENT
     if session.is_ready:
         is_late = unmerged_slots(view, session) >= UNMERGED_ROUNDS * view.fragments
@@ -68,14 +69,19 @@ def unmerged_slots(view: RunView, session: SessionView) -> int:
 
 
 def _left_ns(view: RunView, name: str) -> int | None:
-    """Return when a learner ended or went offline; None if it is online, or has stayed to the end of the run."""
-    left_ns = None
+    departure = _find_departure(view, name)
+    return None if departure is None else departure.start_ns
+
+
+def _find_departure(view: RunView, name: str) -> StateSpan | None:
+    """Return the state in which a learner left; None if it is online, or has stayed to the end of the run."""
+    departure = None
     for span in reversed(view.history.spans.get(name, [])):
         if span.state.is_online:
             break
         if span.reason.code not in GOOD_ENDS or _has_continued_since(view, span.start_ns):
-            left_ns = span.start_ns
-    return left_ns
+            departure = span
+    return departure
 
 
 def _has_continued_since(view: RunView, at_ns: int) -> bool:

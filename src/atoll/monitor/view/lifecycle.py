@@ -18,7 +18,6 @@ from atoll.storage.tape.records import (
     QuorumLine,
     ReopenedLine,
     SeedLine,
-    ShortOutageLine,
     StageLine,
 )
 
@@ -153,8 +152,8 @@ class ProgressView:
         self.share = line.progress
         self.steps = line.steps
 
-    def on_short_outage(self, line: ShortOutageLine) -> None:
-        self.short_outage_steps += line.steps
+    def on_notice(self, line: NoticeLine) -> None:
+        self.short_outage_steps += line.short_outage_steps
 
     def on_phase(self, line: PhaseLine) -> None:
         if ObservedPhase(line.phase) is ObservedPhase.DRAINING:

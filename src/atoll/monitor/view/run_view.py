@@ -57,7 +57,6 @@ from atoll.storage.tape.records import (
     SessionEndLine,
     SettingsLine,
     ShardLine,
-    ShortOutageLine,
     SimilarityLine,
     SlotLine,
     StageLine,
@@ -309,6 +308,7 @@ class RunView:
     def _on_notice(self, line: NoticeLine) -> None:
         self.alerts.on_notice(line)
         self.lifecycle.on_notice(line)
+        self.progress.on_notice(line)
         if line.about == SITE_CHANGES and line.text not in self.site_changes:
             self.site_changes.append(line.text)
             del self.site_changes[:-SITE_CHANGES_MAX]
@@ -463,7 +463,6 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     ProblemsLine: RunView._on_problems,
     NoticeLine: RunView._on_notice,
     ShardLine: lambda view, line: view.alerts.on_shard(line),
-    ShortOutageLine: lambda view, line: view.progress.on_short_outage(line),
     GrantLine: RunView._on_grant,
     MemberLine: RunView._on_member,
     RefusalLine: lambda view, line: view.alerts.on_refusal(line),

@@ -773,14 +773,8 @@ class NoticeLine:
     """Topic for programs that react to it: WASTED, HARM, LOCAL_STATE, SITE_CHANGES or empty."""
     learners: tuple[str, ...] = ()
     """The learners whose restart may solve the problem."""
-
-
-@dataclass(frozen=True, slots=True)
-class ShortOutageLine:
-    """The learners have made steps without merges, but too few for an alert."""
-
-    now_ns: int
-    steps: int
+    short_outage_steps: int = 0
+    """Steps without merges, if it reports an outage that is too short for an alert."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -845,7 +839,6 @@ Record = (
     | DrawLine
     | ClockJumpLine
     | NoticeLine
-    | ShortOutageLine
     | ProblemsLine
     | RefusalLine
     | PlannedEndLine

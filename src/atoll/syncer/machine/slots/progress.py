@@ -17,7 +17,6 @@ from atoll.method.weighting import FRESH_ROUNDS
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.protocol.notice_rules import HARMFUL_OUTAGE_SHARE
-from atoll.storage.tape.records import ShortOutageLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import changes_for
@@ -232,8 +231,7 @@ class RunProgress:
             remedy += f" with `atoll set RUN {length.unit}={rounded_length}`"
         event = f"the learners made {steps:,} steps without merges"
         if 0 < lost_share < HARMFUL_OUTAGE_SHARE:
-            self._ctx.notice(f"{event}, which is {lost_share:.2%} of the run")
-            self._ctx.write(ShortOutageLine(self._ctx.now_ns, steps))
+            self._ctx.notice(f"{event}, which is {lost_share:.2%} of the run", short_outage_steps=steps)
             return
         self._ctx.report_harm(
             f"{event}. These count toward the run's length, but improve the model much less than merged steps; to make "
