@@ -89,8 +89,9 @@ class Committed:
         self._versions[fragment] = deque([*kept_versions, line.continues], maxlen=VERSION_HISTORY)
 
         returned_sessions = {outcome.id.session for outcome in line.returned}
+        # Lost work belongs to no merge any longer, so that a later recovery does not undo it again.
         self._merged[fragment] = {
-            session: work._replace(merges=min(work.merges, kept_merges))
+            session: work if work.merges <= kept_merges else work._replace(merges=0)
             for session, work in self._merged[fragment].items()
             if session not in returned_sessions
         }

@@ -88,7 +88,7 @@ class MergedWork(NamedTuple):
     version: Version
     """The first version that contains this contribution."""
     merges: int
-    """Number of merges that this version contains."""
+    """Number of merges that this version contains; 0 once a recovery has counted the work as lost."""
 
 
 @dataclass(frozen=True, slots=True)
