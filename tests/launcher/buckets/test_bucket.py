@@ -146,6 +146,7 @@ def test_store_is_away__merges_wait__and_nobody_takes_over(s3, start_atoll, atol
     standby = start_atoll("syncer", "--run", URL)
     assert "standing by" in standby.stdout.readline()
     s3.send_signal(signal.SIGSTOP)
+    assert "waiting for bucket" in standby.stdout.readline()
     assert "cannot be read" in standby.stdout.readline()
     s3.send_signal(signal.SIGCONT)
     wait_for_term_merges(run, 1, of=first)
