@@ -300,7 +300,7 @@ def test_each_unused_checkpoint__is_an_alert_for_an_hour() -> None:
     view = view_at(make_world(equal(2)), 5)
 
     def is_alert_after(checkpoint: str, delay_s: float) -> bool:
-        problem = Problem(f"{checkpoint} is not used", "start a new run", kind=ProblemKind.UNUSED_CHECKPOINT)
+        problem = Problem("it is not used", "start a new run", kind=ProblemKind.UNUSED_CHECKPOINT, subject=checkpoint)
         view.feed(ProblemsLine(view.last_ns + int(delay_s) * S, (problem,)))
         return "warning other" in problems(view)
 

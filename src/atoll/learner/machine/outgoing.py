@@ -151,7 +151,7 @@ class OutgoingContributions:
     def _backlog_bytes(self, now_ns: int) -> list[int]:
         """Return the remaining size of each unfinished upload, in order."""
         unfinished = [unsettled for unsettled in self.unsettled if not unsettled.is_uploaded]
-        sizes_bytes = [self.expected_bytes(each.announce.fragment, each.announce.bits) for each in unfinished]
+        sizes_bytes = [self.expected_bytes(upload.announce.fragment, upload.announce.bits) for upload in unfinished]
         if unfinished and unfinished[0].times.announced_ns:
             began_ns = max(unfinished[0].times.announced_ns, self._last_upload_end_ns)
             sent_bytes = int(self._link.up.bytes_per_s * (now_ns - began_ns) / 1e9)

@@ -43,10 +43,11 @@ def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
         present_scale = 1.0 if view.config is None else view.config.lr_scale
         lr_scale = max(LR_SCALE_MIN, present_scale / 2)
         return f"no checkpoint from before it is left; if it lasts, use `atoll set {run} lr-scale={lr_scale:g}`"
-    return f"if it lasts, return to the checkpoint before it with {_rollback(view, run, f'{max(slots)} --skip-data')}"
+    commands = _rollback_commands(view, run, target=f"{max(slots)} --skip-data")
+    return f"if it lasts, return to the checkpoint before it with {commands}"
 
 
-def _rollback(view: RunView, run: str, target: str) -> str:
+def _rollback_commands(view: RunView, run: str, target: str) -> str:
     """Return the commands that take a run back to a checkpoint."""
     rollback = f"`atoll rollback {run} --to {target}`"
     if not view.phase.has_syncer:
@@ -69,5 +70,5 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
         return None
     return (
         f"the evaluation rose from {best} to {newest}; to return to the best stored model, use "
-        f"{_rollback(view, run, 'best')}; if the earlier result is wrong, use `atoll eval {run} --reset`"
+        f"{_rollback_commands(view, run, 'best')}; if the earlier result is wrong, use `atoll eval {run} --reset`"
     )

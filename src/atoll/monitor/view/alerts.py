@@ -38,7 +38,7 @@ class Alerts:
     """The time of each event that has made the model worse. Extending the run or rolling it back clears them."""
     unused_since_ns: int = 0
     """Time at which the syncer has reported a checkpoint that the run does not use."""
-    _unused_cause: str = ""
+    _unused_subject: str | None = None
     refusals: dict[str, RefusalLine] = field(default_factory=dict)
     """The newest refusal of each learner that has not joined since, by its name or else by @SITE."""
     earlier: dict[str, str] = field(default_factory=dict)
@@ -62,8 +62,8 @@ class Alerts:
                 self.add_earlier(_subject_of(previous), previous.cause)
         for problem in problems:
             self.earlier.pop(_subject_of(problem), None)
-            if problem.kind is ProblemKind.UNUSED_CHECKPOINT and problem.cause != self._unused_cause:
-                self._unused_cause = problem.cause
+            if problem.kind is ProblemKind.UNUSED_CHECKPOINT and problem.subject != self._unused_subject:
+                self._unused_subject = problem.subject
                 self.unused_since_ns = now_ns
         self.problems = problems
 

@@ -43,7 +43,8 @@ class ModelExport:
             self._show(f"the model cannot be written: {error.damage}; {gather}use `atoll export {run} --to DIR`")
             return
         if path is not None:
-            self._show(f"the {'final' if is_final else 'unfinished'} model is in {path}")
+            model = "final model" if is_final else "unfinished model"
+            self._show(f"the {model} is in {path}")
 
     async def _export(self) -> str | None:
         """Return the path of the newest model, after writing it if necessary; None if there is no checkpoint."""

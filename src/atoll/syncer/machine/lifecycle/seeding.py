@@ -150,7 +150,7 @@ class Seeding:
             )
             how = " with --adopt" if weights.step else ", and let that learner join first"
             remedy = f"to continue from that checkpoint, start a new run{how}"
-            problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT)
+            problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT, subject=weights.checkpoint)
             self._ctx.set_problem(problem.kind, problem)
 
     def _check_for_newer_checkpoint(self, member: Member) -> None:
@@ -166,7 +166,7 @@ class Seeding:
                 f"{name} is not used"
             )
             remedy = "to continue from that checkpoint, start a new run with --adopt, and start that site first"
-            problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT)
+            problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT, subject=weights.checkpoint)
             self._ctx.set_problem(problem.kind, problem)
 
     def _record_origin(self, seeder: Member | None) -> None:
