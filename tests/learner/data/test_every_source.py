@@ -42,6 +42,10 @@ class Setup(NamedTuple):
     restores: bool = False
     """Whether the script restores its loader's position."""
 
+    @property
+    def samples_per_tick(self) -> float:
+        return self.ranks * self.batch / self.ticks_per_step
+
 
 class Change(Enum):
     JOIN = auto()
@@ -87,6 +91,11 @@ class ReportingSite(Site):
             self.report()
         return samples
 
+    def holds_first_epoch(self) -> bool:
+        ledger = self.fleet.bench.core._ctx.data
+        sessions = (session for session in ledger.held if session.name == self.name)
+        return any(piece.epoch == 0 for session in sessions for piece in ledger.pieces_of(session))
+
     def report(self) -> None:
         self.leader.files.send_offsets()
         self.leader.poll()
@@ -130,6 +139,15 @@ class Run:
                 if tick % site.setup.ticks_per_step == 0:
                     self.samples += site.train()
             tick += 1
+
+    def wait_for_slow_sites(self) -> None:
+        """Let sites of less than half the highest speed read what they still hold of the first epoch."""
+        highest = max(site.setup.samples_per_tick for site in self._sites)
+        for site in self._sites:
+            while site.setup.samples_per_tick < highest / 2 and site.holds_first_epoch():
+                self._clock.s += self._step_s
+                self.samples += site.train()
+                assert len(self.samples) < 2 * SAMPLES, "the second epoch would hide a loss"
 
     def apply(self, event: Event) -> None:
         if event.change is Change.KILL:
@@ -247,5 +265,7 @@ def test_any_source__obeys_the_laws__or_is_refused__or_reports_its_repeats(
     # A one-way stream leaves an unread lease to the next site that starts, and there may be none.
     if kind not in INDEPENDENT and kind != "one-way stream":
         run.train_until(1.5)
+        if len(set(run.samples)) < SAMPLES:
+            run.wait_for_slow_sites()
         assert len(set(run.samples)) == SAMPLES, "no sample is lost"
     run.close()
