@@ -204,7 +204,7 @@ def test_sparse_changes__are_not_mistaken_for_a_slow_link() -> None:
             link.up.add_rate(fragment, 1e6 if fragment < dense else 2e4)
         link.choose_bits(S, is_remote=False)
         assert (link.bits, link.up.bytes_per_s) == (4, 1e6 if dense else 2e4)
-        assert fit.shortest_round(link.speed(0, is_remote=False))[0] < S
+        assert fit.shortest_round(link.speed(0, 0, is_remote=False))[0] < S
 
 
 @pytest.mark.parametrize("length", [{"steps": 480}, {"steps": 0, "tokens": 480_000}])

@@ -138,7 +138,7 @@ NO_PROGRESS = Progress()
 
 
 class LinkSpeed(NamedTuple):
-    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm, is_remote]: recent measurements, or 0.
+    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm, is_remote, queue_ns]: recent values, or 0.
 
     The ppm fields give the size of quantized payloads in millionths of the usual size. Sparse changes need far less.
     """
@@ -150,6 +150,8 @@ class LinkSpeed(NamedTuple):
     down_ppm: Annotated[int, Meta(le=MILLION)] = MILLION
     is_remote: bool = False
     """Whether even the session's shortest round trip is that of another region or provider."""
+    queue_ns: Count = 0
+    """Time by which the usual round trip exceeds the shortest, as when another program fills the link's queue."""
 
 
 NO_LINK = LinkSpeed()
@@ -546,6 +548,8 @@ class Pace:
     progress: Progress = NO_PROGRESS
     stretch: Annotated[int, Meta(le=INTERVAL_MAX)] = 1
     """Factor by which the next slot is longer than the settings say."""
+    is_alone: bool = False
+    """Whether the receiver is the run's only learner."""
 
 
 @dataclass(frozen=True, slots=True)

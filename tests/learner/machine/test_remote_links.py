@@ -41,6 +41,18 @@ def test_a_distant_site__is_remote_within_a_round() -> None:
     assert all(verdicts([20] * 100)[24:])
 
 
+@pytest.mark.parametrize(
+    ("round_trips_ms", "queue_ms"),
+    [([], 0), ([2100] * 14 + [100, 100], 2000), ([100] * 14 + [9000, 9000], 0)],
+    ids=["unknown", "full queue that drains once", "brief outage"],
+)
+def test_queue__is_that_of_the_usual_round_trip(round_trips_ms: list[int], queue_ms: int) -> None:
+    forecast = Forecast(RunConfig(run_id="r", fragments=2, interval=2), Mock(), Average(0.1), is_local=False)
+    for slot, round_trip_ms in enumerate(round_trips_ms, 1):
+        forecast.receive_pace(Pace(slot, 0, 0, echo_ns=1), at_ns=1 + round_trip_ms * MS)
+    assert forecast.queue_ns == queue_ms * MS
+
+
 @pytest.mark.parametrize("is_local", [True, False])
 def test_slow_transfers__lower_the_bits__except_on_the_syncers_machine(is_local: bool) -> None:
     config = RunConfig(run_id="r", fragments=2, interval=2)
@@ -50,7 +62,7 @@ def test_slow_transfers__lower_the_bits__except_on_the_syncers_machine(is_local:
         direction.add_rate(0, 500_000)
     link.choose_bits(300 * MS, is_remote=False)
     assert (link.bits == 16) == is_local
-    assert (fit.update_bits(link.speed(0, is_remote=False), 300 * MS) == 16) == is_local
+    assert (fit.update_bits(link.speed(0, 0, is_remote=False), 300 * MS) == 16) == is_local
 
 
 def test_neither_a_tunnel_nor_a_standby__is_the_launchers_own_syncer(monkeypatch: pytest.MonkeyPatch) -> None:

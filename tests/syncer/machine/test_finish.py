@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.common.state_machine import Wake
-from atoll.protocol.messages import Declare, FinalRound, Leave, Outcome, Timings
+from atoll.protocol.messages import Declare, FinalRound, Leave, LinkSpeed, Outcome, Report, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import OutcomeLine, SessionEndLine
 from atoll.syncer.machine.events import ClockJumped, Discard, Notice, Received, StopRequested, StreamClosed
@@ -124,3 +124,18 @@ def test_a_hung_learner__does_not_delay_the_final_model__and_a_dead_one_not_the_
     bench.receive_from("a", Declare())
     assert phase_after(bench, 8, busy="b", waiting="a") == "finished"
     assert phase_after(bench, 8, busy="") == "over"
+
+
+@pytest.mark.parametrize(("queue_ns", "phase"), [(0, "finished"), (2 * S, "final")])
+def test_straggler__gets_more_time_if_its_link_has_a_long_queue(queue_ns: int, phase: str) -> None:
+    bench = Bench(learners=2, steps=2)
+    for name in "ab":
+        bench.join(name)
+    announcements = {name: bench.announce(name, 1, 1, steps=2) for name in "ab"}
+    bench.pass_ns(2 * S)
+    for name in "ab":
+        bench.arrive(name, announcements[name])
+    bench.report("a", 2)
+    bench.receive_from("b", Report(bench.counters(2), link=LinkSpeed(round_trip_ns=S // 10, queue_ns=queue_ns)))
+    bench.receive_from("a", Declare())
+    assert phase_after(bench, 9, busy="b", waiting="a") == phase

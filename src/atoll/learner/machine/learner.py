@@ -514,7 +514,8 @@ class LearnerMachine:
 
     def _report(self) -> None:
         self._reported_steps = self.ledger.steps
-        link = self._link.speed(self._forecast.round_trip_ns, is_remote=self._forecast.is_remote)
+        forecast = self._forecast
+        link = self._link.speed(forecast.round_trip_ns, forecast.queue_ns, is_remote=forecast.is_remote)
         delay = self._incoming.delays.take_mean()
         report = Report(self.ledger.counters(), link=link, passes=self._offline.passes, delay=delay)
         self._actions.append(SendMessage(report))

@@ -77,9 +77,9 @@ class LinkEstimate:
         size_ratio = 1.0 if self.bits == PLAIN else self.up.ppm / MILLION
         return size_ratio * self._fit.upload_bytes[self.bits] / self.up.bytes_per_s
 
-    def speed(self, round_trip_ns: int, *, is_remote: bool) -> LinkSpeed:
+    def speed(self, round_trip_ns: int, queue_ns: int, *, is_remote: bool) -> LinkSpeed:
         """Return the estimate for a report."""
         up = self.up
         # The learner that supplied the first model has downloaded nothing yet, and assumes a symmetric link.
         down = self.down if self.down.bytes_per_s else self.up
-        return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm, is_remote)
+        return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm, is_remote, queue_ns)

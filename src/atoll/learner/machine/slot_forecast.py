@@ -8,6 +8,7 @@ once. Every merge narrows both again, because too much caution costs merges too 
 from __future__ import annotations
 
 from collections import deque
+from statistics import median_high
 from dataclasses import dataclass
 
 from atoll.common.state_machine import Average
@@ -20,7 +21,7 @@ from atoll.protocol.reasons import ReasonCode
 CONTROL_DELAY_NS = 2_000_000
 """First guess of the round trip of a control message, until it is measured."""
 ROUND_TRIPS_KEPT = 16
-"""Number of recent round trips to keep. Only the shortest is used, because longer ones include queuing delays."""
+"""Number of recent round trips to keep. Forecasts use the shortest, because longer ones include queuing delays."""
 MARGIN_GROWTH = 0.5
 """Growth of a margin after a miss.
 
@@ -82,6 +83,8 @@ class Forecast:
         self.interval_ns = 0
         """Time between two closings according to the syncer; 0 while unknown."""
         self._closed_at_ns = 0
+        self.is_alone = False
+        """Whether the run had no other learner when the newest slot closed."""
         self._steps_at_closing = 0
         self._slot_at_last_outcome = 0
         self._slack_ns = 0
@@ -110,6 +113,13 @@ class Forecast:
     def round_trip_ns(self) -> int:
         """Shortest recent round trip of a control message."""
         return min(self._round_trips_ns, default=CONTROL_DELAY_NS)
+
+    @property
+    def queue_ns(self) -> int:
+        """Time by which the usual round trip exceeds the shortest."""
+        if not self._round_trips_ns:
+            return 0
+        return median_high(self._round_trips_ns) - self.round_trip_ns
 
     @property
     def is_remote(self) -> bool:
@@ -147,6 +157,7 @@ class Forecast:
         """Record the slack of the slot and the round trip of the message."""
         self._slack_ns = pace.slack_ns
         self._stretch = max(1, pace.stretch)
+        self.is_alone = pace.is_alone
         if pace.echo_ns:
             round_trip_ns = at_ns - pace.echo_ns - pace.echo_age_ns
             self._round_trips_ns.append(max(0, round_trip_ns))

@@ -311,7 +311,8 @@ class Finish:
         """
         assert self._deadline_ns is not None
         now_ns = self._ctx.now_ns
-        round_trip_ns = max((member.link.round_trip_ns for member in self._roster.present()), default=0)
+        links = [member.link for member in self._roster.present()]
+        round_trip_ns = max((link.round_trip_ns + link.queue_ns for link in links), default=0)
         travel_ns = STRAGGLER_ROUND_TRIPS * min(round_trip_ns, self._config.liveness_timeout_ns)
         wait_ns = max(now_ns - self._began_ns, self._config.liveness_timeout_ns, self._missing_work_ns(), travel_ns)
         self._deadline_max_ns = min(self._deadline_max_ns, now_ns + wait_ns)

@@ -449,7 +449,8 @@ class SlotEngine:
         age_ns = self._ctx.now_ns - member.pace.echo_at_ns
         progress = self.progress_for(member)
         stretch = self._ctx.traffic.stretch
-        pace = Pace(slot, self.interval_ns, slack_ns, member.pace.echo_ns, age_ns, progress, stretch)
+        is_alone = len(self._roster) == 1
+        pace = Pace(slot, self.interval_ns, slack_ns, member.pace.echo_ns, age_ns, progress, stretch, is_alone)
         self._ctx.send(member.stream, pace)
 
     def progress_for(self, member: Member) -> Progress:
