@@ -8,8 +8,8 @@ once. Every merge narrows both again, because too much caution costs merges too 
 from __future__ import annotations
 
 from collections import deque
-from statistics import median_high
 from dataclasses import dataclass
+from statistics import median_high
 
 from atoll.common.state_machine import Average
 from atoll.learner.machine.ledger import LearnerLedger
