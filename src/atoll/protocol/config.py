@@ -387,6 +387,11 @@ class RunConfig(Method):
         return self.first_run_id if self.is_fork else self.run_id
 
     @property
+    def is_plain_averaging(self) -> bool:
+        """Whether an update is the mean of the learners' models, without an outer step beyond it."""
+        return self.merge == "average" and self.outer_lr in (AUTO_RATE, 1) and self.outer_momentum in (AUTO_RATE, 0)
+
+    @property
     def locked(self) -> bool:
         """Whether the mode waits for all learners."""
         return self.mode != "decoupled"

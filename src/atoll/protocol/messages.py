@@ -548,8 +548,8 @@ class Pace:
     progress: Progress = NO_PROGRESS
     stretch: Annotated[int, Meta(le=INTERVAL_MAX)] = 1
     """Factor by which the next slot is longer than the settings say."""
-    is_alone: bool = False
-    """Whether the receiver is the run's only learner."""
+    returns_own_work: bool = False
+    """Whether updates are just the receiver's own work, because it is the only learner of a run that averages."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.messages import Pace
 from atoll.protocol.plan import Plan
 from atoll.storage.tape.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
@@ -93,3 +94,26 @@ def test_change__of_the_rate__spares_a_slot_that_has_its_quorum() -> None:
     bench.arrive("a", message)
     assert [line.refused for line in bench.written(SettingsLine)] == [""]
     assert [line.lr for line in bench.written(SlotLine)] == [0.7]
+
+
+@pytest.mark.parametrize(
+    ("names", "merge", "changes", "returns_own_work"),
+    [
+        ("a", "average", {"outer_lr": 1.0}, True),
+        ("ab", "average", {"outer_lr": 1.0}, False),
+        ("a", "rda", {"outer_lr": 1.0}, False),
+        ("a", "average", {"outer_lr": 0.7}, False),
+        ("a", "average", {"outer_momentum": 0.9}, False),
+    ],
+)
+def test_updates__are_own_work_only_for_one_learner_without_an_outer_step(
+    names: str, merge: str, changes: dict[str, float], returns_own_work: bool
+) -> None:
+    bench = Bench(learners=len(names), merge=merge)
+    for name in names:
+        bench.join(name)
+    bench.feed(SettingsRequested("request", tuple(changes.items())))
+    for name in names:
+        bench.arrive(name, bench.announce(name, 1, 1, steps=2))
+        bench.report(name, 2)
+    assert bench.sent_to("a", Pace)[-1].returns_own_work == returns_own_work

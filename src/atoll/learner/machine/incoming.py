@@ -142,8 +142,8 @@ class IncomingUpdates:
         """Return the share of the fragment's unmerged work that a rebase keeps (R7)."""
         if self._config.apply != "rebase" or self._config.locked or update.exact:
             return 1.0
-        if self._forecast.is_alone and self._config.merge == "average":
-            return 1.0  # The update is this learner's own work, so the later steps repeat none of it.
+        if self._forecast.returns_own_work:
+            return 1.0  # The later steps began from this very update, so they repeat none of it.
         unmerged_steps = fragment.ledger.local_steps
         if self._async_copies:
             unmerged_steps += 1  # The copy ends after the current step.

@@ -449,8 +449,8 @@ class SlotEngine:
         age_ns = self._ctx.now_ns - member.pace.echo_at_ns
         progress = self.progress_for(member)
         stretch = self._ctx.traffic.stretch
-        is_alone = len(self._roster) == 1
-        pace = Pace(slot, self.interval_ns, slack_ns, member.pace.echo_ns, age_ns, progress, stretch, is_alone)
+        returns_own_work = len(self._roster) == 1 and self._ctx.live_config.is_plain_averaging
+        pace = Pace(slot, self.interval_ns, slack_ns, member.pace.echo_ns, age_ns, progress, stretch, returns_own_work)
         self._ctx.send(member.stream, pace)
 
     def progress_for(self, member: Member) -> Progress:
