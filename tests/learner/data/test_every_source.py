@@ -42,10 +42,6 @@ class Setup(NamedTuple):
     restores: bool = False
     """Whether the script restores its loader's position."""
 
-    @property
-    def samples_per_tick(self) -> float:
-        return self.ranks * self.batch / self.ticks_per_step
-
 
 class Change(Enum):
     JOIN = auto()
@@ -91,11 +87,6 @@ class ReportingSite(Site):
             self.report()
         return samples
 
-    def holds_first_epoch(self) -> bool:
-        ledger = self.fleet.bench.core._ctx.data
-        sessions = (session for session in ledger.held if session.name == self.name)
-        return any(piece.epoch == 0 for session in sessions for piece in ledger.pieces_of(session))
-
     def report(self) -> None:
         self.leader.files.send_offsets()
         self.leader.poll()
@@ -139,15 +130,6 @@ class Run:
                 if tick % site.setup.ticks_per_step == 0:
                     self.samples += site.train()
             tick += 1
-
-    def wait_for_slow_sites(self) -> None:
-        """Let sites of less than half the highest speed read what they still hold of the first epoch."""
-        highest = max(site.setup.samples_per_tick for site in self._sites)
-        for site in self._sites:
-            while site.setup.samples_per_tick < highest / 2 and site.holds_first_epoch():
-                self._clock.s += self._step_s
-                self.samples += site.train()
-                assert len(self.samples) < 2 * SAMPLES, "the second epoch would hide a loss"
 
     def apply(self, event: Event) -> None:
         if event.change is Change.KILL:
@@ -227,6 +209,7 @@ def stories(draw: st.DrawFn) -> tuple[list[Setup], list[Event]]:
 
 UNEQUAL_RANKS = ([Setup(ranks=2), Setup(ranks=1)], [])
 RESTORED_LOADER = ([Setup(), Setup()], [Event(0.3, Change.KILL, Setup(restores=True))])
+SLOW_SITES = ([Setup(ticks_per_step=3), Setup(), Setup(ticks_per_step=3)], [Event(0.4, Change.JOIN, Setup())])
 FAST_STEPS = ([Setup(batch=6), Setup(batch=6)], [])
 
 
@@ -241,6 +224,7 @@ FAST_STEPS = ([Setup(batch=6), Setup(batch=6)], [])
 @given(story=stories(), step_s=st.sampled_from([STEP_S, 0.1]))
 @example(story=UNEQUAL_RANKS, step_s=STEP_S)
 @example(story=RESTORED_LOADER, step_s=STEP_S)
+@example(story=SLOW_SITES, step_s=0.1)
 @example(story=FAST_STEPS, step_s=0.02)
 def test_any_source__obeys_the_laws__or_is_refused__or_reports_its_repeats(
     kind, story, step_s, clock, monkeypatch
@@ -265,7 +249,5 @@ def test_any_source__obeys_the_laws__or_is_refused__or_reports_its_repeats(
     # A one-way stream leaves an unread lease to the next site that starts, and there may be none.
     if kind not in INDEPENDENT and kind != "one-way stream":
         run.train_until(1.5)
-        if len(set(run.samples)) < SAMPLES:
-            run.wait_for_slow_sites()
         assert len(set(run.samples)) == SAMPLES, "no sample is lost"
     run.close()

@@ -28,7 +28,7 @@ from tests.support.row_positions import leased_until, ranges_of, read_count
 from tests.support.row_requests import rows_request
 from tests.support.syncer_bench import Bench, S, back, restarted, two
 
-ROWS = 1000
+ROWS = 4000
 
 
 def ask(bench: Bench, name: str, number: int, wanted: int = 10**6, rows: int = ROWS, **fields: Any) -> list[range]:
@@ -80,7 +80,7 @@ def take_all(bench: Bench, name: str, first: int, until: int = ROWS) -> int:
 
 def test_grant__is_a_part_of_what_is_left__on_the_tape_before_it_is_sent__and_the_same_if_asked_again() -> None:
     bench = two()
-    assert ask(bench, "a", 1) == [range(250)], "1/(2 * ready)"
+    assert ask(bench, "a", 1) == [range(250)], "1/(8 * ready)"
     assert ask(bench, "b", 1, wanted=100) == [range(250, 350)]
     assert ask(bench, "b", 1, wanted=100) == [range(250, 350)]
     assert len(bench.written(LeaseLine)) == 2
@@ -96,8 +96,8 @@ def test_end_of_an_epoch__is_dealt_out_in_small_parts__and_nobody_waits() -> Non
     sizes = [sum(piece.stop - piece.start for piece in line.leases[0]) for line in bench.written(LeaseLine)]
     assert sizes == sorted(sizes, reverse=True)
     assert sizes[-1] == 1
-    assert ask(bench, "b", 1) == [range(1000, 1250)], "the next epoch"
-    assert ask(bench, "a", number, least=900) == [range(1250, 2000), range(2000, 2150)], "as much as its loader needs"
+    assert ask(bench, "b", 1) == [range(4000, 4250)], "the next epoch"
+    assert ask(bench, "a", number, least=3900) == [range(4250, 8000), range(8000, 8150)], "as much as its loader needs"
 
 
 def test_stream_of_unknown_length__has_little_leased_and_unread__wherever_it_ends() -> None:
@@ -127,7 +127,7 @@ def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> No
     assert not returns(bench), "the epoch goes on"
     number = take_all(bench, "b", 1, until=ROWS - 1)
     assert not returns(bench)
-    assert ask(bench, "b", number, wanted=200) == [range(100, 175)], "half of what is left"
+    assert ask(bench, "b", number, wanted=200) == [range(100, 118)], "an eighth of what is left"
     wait(bench, 100)
     assert returns(bench) == 1
     back(bench, "a")
@@ -155,7 +155,7 @@ def test_data_sets_of_different_length__are_refused__and_both_learners_named() -
     ask(bench, "a", 1)
     assert ask(bench, "b", 1, rows=980) == []
     fault = answer_to(bench, "b").fault
-    assert "learner b has 980 rows of data, but learner a has 1,000" in fault
+    assert "learner b has 980 rows of data, but learner a has 4,000" in fault
     assert [line.text for line in bench.written(NoticeLine)] == [fault]
 
 
@@ -244,16 +244,16 @@ def test_another_data_set__has_a_position_of_its_own() -> None:
 def test_a_longer_data_set__keeps_the_position__if_it_begins_with_the_old_one(has_grown: bool) -> None:
     bench = two()
     seen = []
-    for name, rows in (("a", ROWS), ("b", 1500)):
+    for name, rows in (("a", ROWS), ("b", 6000)):
         shift = 0 if has_grown else rows
         fingerprint = (("ids", bytes((row + shift) % 251 for row in fingerprint_rows(rows))),)
-        for number in range(1, 2 if name == "a" else 60):
+        for number in range(1, 2 if name == "a" else 120):
             for positions in ask(bench, name, number, rows=rows, fingerprint=fingerprint):
                 seen += rows_at(positions.start, positions.stop, rows, "r", answer_to(bench, name).growth).tolist()
         if name == "a":
             del seen[100:]
             leave(bench, "a", 2, 100)
-    assert (sorted(seen[:1500]) == list(range(1500))) == has_grown
+    assert (sorted(seen[:6000]) == list(range(6000))) == has_grown
 
 
 def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads_the_old_one() -> None:
@@ -268,7 +268,7 @@ def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads
     back(bench, "a")
     back(bench, "b")
     ask(bench, "b", 1, rows=700)
-    assert "learner a has 1,000" in answer_to(bench, "b").fault
+    assert "learner a has 4,000" in answer_to(bench, "b").fault
 
 
 def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() -> None:

@@ -15,10 +15,11 @@ from atoll.syncer.machine.context import Context
 
 MINIMUM_LEASE_CAP = 2**22
 """Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
-EPOCH_SHARE = 1 / 2
-"""Share of the rest of an epoch that all learners lease at once, so that they reach its end at about the same time."""
-RUN_SHARE = 1 / 8
-"""Share of the rest of a run that all learners lease at once. Rows that a slow one holds at the end are never read."""
+REST_SHARE = 1 / 8
+"""Share of the rest of an epoch or a run that all learners lease at once, in equal parts.
+
+It is small, because a slow learner must finish its part before the others repeat rows, or end the run.
+"""
 STREAM_SHARE = 1 / 32
 """If a stream's length is unknown, all learners lease this share of the batches so far, because it may end anywhere."""
 UNREAD_SHARE_MAX = 0.03
@@ -70,10 +71,10 @@ class RowPlanner:
         if source.is_stream:
             return int(STREAM_SHARE * first_untouched(source, position) / self._learners)
         epoch = min([position.next_untaken_epoch, *(piece.epoch for piece in position.free.values())])
-        fleet_rows = EPOCH_SHARE * _free_below(source, position, (epoch + 1) * source.rows)
+        end = (epoch + 1) * source.rows
         if self._run_end:
-            fleet_rows = min(fleet_rows, RUN_SHARE * _free_below(source, position, self._run_end))
-        return int(fleet_rows / self._learners)
+            end = min(end, self._run_end)
+        return int(REST_SHARE * _free_below(source, position, end) / self._learners)
 
 
 def select_reclaimable_pieces(
