@@ -61,7 +61,8 @@ with open(log_path, "a", buffering=1) as log, open(f"{log_path}.jsonl", "a", buf
         optimizer.step()
         print(loss.item(), *rows, file=log)
         print(json.dumps(position), file=positions)
-        time.sleep(0.02)
+        # The loop trains on until it hears of the end, which takes a busy syncer some tenths of a second.
+        time.sleep(0.02 if learner.progress < 0.95 else 0.2)
         learner.step(loss=loss)
         if learner.checkpoint_step % 10 == 0:
             save_checkpoint(learner.checkpoint_step)
