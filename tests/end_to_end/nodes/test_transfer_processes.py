@@ -43,10 +43,9 @@ def test_only_a_large_model_on_several_shards__starts_processes(values, shards, 
     [(16, False), pytest.param(16, True, marks=pytest.mark.slow), pytest.param(4, True, marks=pytest.mark.slow)],
 )
 def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
-    start, tmp_path, monkeypatch, bits: int, all_faults: bool
+    start, tmp_path, bits: int, all_faults: bool
 ) -> None:
     """With plain averaging, the model of a single learner must end as the sum of its steps."""
-    monkeypatch.setattr("atoll.learner.machine.incoming.kept_share", lambda *_: 1.0)  # Late work must not shrink.
     settings = {"steps": 10**6, "fragments": FRAGMENTS, "interval": 8, "shards": 2, "merge": "average", "bits": bits}
     address = address_of(start("syncer", settings=settings))
     model = torch.nn.ParameterList(torch.zeros(WIDTH, WIDTH) for _ in range(MATRICES))
