@@ -128,8 +128,10 @@ def test_pause__while_the_syncer_fails__pauses_the_run(s3, start_atoll, atoll, t
 
 def test_store_is_away_at_the_first_hello__the_learner_tries_again(s3, start_atoll) -> None:
     run = location_of(URL)
-    first = start_atoll("syncer", "--run", URL, "--listen", f"127.0.0.1:{free_port()}", "--steps", "100000", *FAST)
-    assert any("listens at" in line for line in first.stdout)  # Its start uses the store after listening.json too.
+    # Without --syncer-machines, the start would read the store once more after its first line.
+    options = "--listen", f"127.0.0.1:{free_port()}", "--steps", "100000", "--syncer-machines", "1"
+    first = start_atoll("syncer", "--run", URL, *options, *FAST)
+    assert any("listens at" in line for line in first.stdout)
     ticket = (run / "ticket").read_bytes().decode()
     s3.send_signal(signal.SIGSTOP)
     site = start_atoll("run", *TRAIN, ATOLL_JOIN=ticket)
