@@ -176,6 +176,32 @@ def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_
         Site(fleet, lambda: DataLoader(range(400), 10)).step()
 
 
+PREFETCH_MISS = pytest.mark.xfail(strict=True, raises=AssertionError, reason="its workers outrun its first lease")
+
+
+def workers_loader(site: Site, rows: int, batch_size: int) -> DataLoader:
+    sampler = atoll.Sampler(range(rows))
+    sampler.leases = site.leader
+    sampler.split_again = False
+    return DataLoader(range(rows), batch_size, sampler=sampler, num_workers=1, prefetch_factor=8)
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(("epoch_steps", "batch_size"), [(40, 32), (200, 256)])
+@pytest.mark.parametrize("is_bare", [False, pytest.param(True, marks=PREFETCH_MISS)], ids=["batches", "bare"])
+def test_sampler__behind_workers__draws_only_leased_rows(epoch_steps: int, batch_size: int, is_bare: bool) -> None:
+    fleet = Fleet(2)
+    Site(fleet, list)
+    site = Site(fleet, list)
+    loader = workers_loader(site, 2 * epoch_steps * batch_size, batch_size)
+    site.read(lambda: loader)
+    if is_bare:
+        site.loops = [(batch for batch in loader)]
+    site.rows(steps=20)
+    site.close()
+    assert site.leader.requests.unleased_samples == 0
+
+
 def test_passes_of_one_step__do_not_repeat_the_same_batch() -> None:
     reader = Reader()
     seen = []
