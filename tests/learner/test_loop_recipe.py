@@ -22,7 +22,8 @@ from tests.support.real_runs import address_of
 from tests.support.tapes import tape_lines
 
 RECIPE = {"steps": 40, "batch_tokens": 64, "micro_batch_tokens": 8}
-STEP_S = 0.01
+STEP_S = 0.05
+"""A loop trains on until it hears of the end, which takes a busy syncer some tenths of a second."""
 
 
 @pytest.mark.parametrize(

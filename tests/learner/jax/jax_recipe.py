@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 import atoll.jax
 
-STEP_S = 0.01
+STEP_S = 0.05
 
 
 def train(recipe: dict[str, int]) -> dict:
