@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data.leases import Answers, FollowerData, LeasedData
+from atoll.learner.data.leases import Answers, FollowerData, LeasedData, Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.lease_requests import REPEAT_NS
 from atoll.learner.machine.shared_rows import SharedRows
@@ -36,7 +36,7 @@ def test_permutation__has_every_row_once__and_another_order_in_each_epoch(rows: 
     assert (across[: rows - rows // 2] == found[rows // 2 :]).all(), "the same, whichever part is asked for"
 
 
-def atoll_sampler(reader: Reader, rows: int = ROWS) -> atoll.Sampler:
+def atoll_sampler(reader: Leases, rows: int = ROWS) -> atoll.Sampler:
     own = atoll.Sampler(range(rows))
     # another test in this process may have used Accelerate
     own.leases = reader
@@ -179,21 +179,16 @@ def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_
 PREFETCH_MISS = pytest.mark.xfail(strict=True, raises=AssertionError, reason="its workers outrun its first lease")
 
 
-def workers_loader(site: Site, rows: int, batch_size: int) -> DataLoader:
-    sampler = atoll.Sampler(range(rows))
-    sampler.leases = site.leader
-    sampler.split_again = False
-    return DataLoader(range(rows), batch_size, sampler=sampler, num_workers=1, prefetch_factor=8)
-
-
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(("epoch_steps", "batch_size"), [(40, 32), (200, 256)])
 @pytest.mark.parametrize("is_bare", [False, pytest.param(True, marks=PREFETCH_MISS)], ids=["batches", "bare"])
 def test_sampler__behind_workers__draws_only_leased_rows(epoch_steps: int, batch_size: int, is_bare: bool) -> None:
     fleet = Fleet(2)
-    Site(fleet, list)
+    Site(fleet, list)  # It reads nothing, but halves the other site's leases.
     site = Site(fleet, list)
-    loader = workers_loader(site, 2 * epoch_steps * batch_size, batch_size)
+    rows = 2 * epoch_steps * batch_size
+    sampler = atoll_sampler(site.leader, rows)
+    loader = DataLoader(range(rows), batch_size, sampler=sampler, num_workers=1, prefetch_factor=8)
     site.read(lambda: loader)
     if is_bare:
         site.loops = [(batch for batch in loader)]
