@@ -12,6 +12,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,11 +24,13 @@ from tests.support.paths import SCRIPTS
 
 SCRIPT = str(SCRIPTS / "stored_run.py")
 LOOP = str(SCRIPTS / "stored_loop.py")
+STREAM = str(SCRIPTS / "stored_stream.py")
+STREAM_KINDS = ("files", "batches", "one_way", "rows", "seed")
 SITES = ("berlin", "paris")
 READ_LOG = "read.txt"
 """One line per step: its loss, and then its data."""
-UNPUBLISHED = ("ticket", "key.pem", "logs", "steps", "processes.json", "*.lock")
-"""Secrets, and files that describe the recording machine."""
+UNPUBLISHED = ("ticket", "key.pem", "logs", "steps", "processes.json", "*.lock", "*.tar")
+"""Secrets, files that describe the recording machine, and data that the scripts write again."""
 
 
 def read_steps(log: Path) -> tuple[list[float], list[str]]:
@@ -145,6 +148,15 @@ def record_trained_fork(folder: Path) -> None:
     pause(syncer, loop)
 
 
+def record_stream(kind: str, folder: Path) -> None:
+    """Record a run over a stream, paused after half of its steps."""
+    syncer = start_syncer(folder)
+    learner = start_learner(folder, str(folder / "run"), STREAM, kind)
+    log = folder / READ_LOG
+    wait_for(lambda: log.exists() and log.read_text().count("\n") >= 120, "half of the steps", of=learner)
+    pause(syncer, learner)
+
+
 RECORDERS = {
     "paused": record_paused,
     "killed": record_killed,
@@ -152,6 +164,7 @@ RECORDERS = {
     "two_stages": record_two_stages,
     "new_fork": record_new_fork,
     "trained_fork": record_trained_fork,
+    **{f"stream_{kind}": partial(record_stream, kind) for kind in STREAM_KINDS},
 }
 
 
