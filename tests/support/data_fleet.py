@@ -100,7 +100,7 @@ class Site:
         loaders = [make() for _ in self.orders]
         by_epoch = bool(self.fleet.epochs)
         self.loops = [
-            order.batches(each, by_epoch=by_epoch, verify=verify)
+            order.batches(each, by_epoch=by_epoch, verify=verify, by=self.fleet.by)
             for order, each in zip(self.orders, loaders, strict=True)
         ]
         if any(getattr(part, "num_workers", 0) for part in chain_of(loaders[0])):
@@ -205,6 +205,8 @@ class Fleet:
         self.sites: list[Site] = []
         self.passes = 0.0
         self.waits = 0
+        self.by: str | None = None
+        """The argument `by` of all sites."""
 
     @property
     def notices(self) -> list[str]:

@@ -110,6 +110,7 @@ class Run:
         self.excused = 0
         """Samples that may repeat, because a site was killed before it reported them."""
         self.fleet = Fleet(len(founders))
+        self.fleet.by = "rows" if kind == "indexable stream" else None
         self._kind = kind
         self._clock = clock
         self._step_s = step_s

@@ -163,7 +163,13 @@ class Learner(TorchLearner):
         self._adjust_hyperparameters()
 
     def batches(
-        self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None, accumulation: int = 1
+        self,
+        loader: Iterable[Batch],
+        *,
+        shared: bool = True,
+        verify: bool | None = None,
+        accumulation: int = 1,
+        by: str | None = None,
     ) -> Iterator[Batch]:
         """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
 
@@ -184,6 +190,7 @@ class Learner(TorchLearner):
                 stream that is divided by batches differ from the run's, with a warning.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
+            by: "rows" lets the learners index a stream, if its iterator only draws each row once.
 
         Raises:
             ConfigError: At the start of the run, another learner has different data.
@@ -200,7 +207,7 @@ class Learner(TorchLearner):
         length = batch_count(loader)
         self._suggest_steps_per_epoch(length // accumulation)
         batches = self._data_order.batches(
-            loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation
+            loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation, by=by
         )
         with self.record_errors(), contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):

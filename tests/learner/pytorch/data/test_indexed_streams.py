@@ -72,17 +72,18 @@ OTHER_SAMPLES = {
 
 @pytest.mark.parametrize("kind", OTHER_SAMPLES)
 def test_a_stream_that_yields_other_samples__is_not_leased_by_rows(kind: str) -> None:
-    assert files_of(DataLoader(OTHER_SAMPLES[kind](), 8), Reader()) is None
+    assert files_of(DataLoader(OTHER_SAMPLES[kind](), 8), Reader(), "rows") is None
 
 
 @pytest.mark.parametrize(("ranks", "workers", "order"), [(1, 0, None), (3, 0, None), (1, 1, None), (2, 0, range(ROWS))])
 def test_all_rows__are_found__although_len_counts_one_rank(ranks: int, workers: int, order: Any) -> None:
-    [source] = files_of(DataLoader(Library(ranks, order), 8, num_workers=workers), Reader(ranks=ranks)).sources
+    [source] = files_of(DataLoader(Library(ranks, order), 8, num_workers=workers), Reader(ranks=ranks), "rows").sources
     assert sum(map(source.length, range(len(source.labels)))) == ROWS
 
 
 def test_a_site__reads_little_more_than_its_own_rows(clock) -> None:
     fleet = Fleet(2)
+    fleet.by = "rows"
     datasets = [Library(), Library()]
     sites = [Site(fleet, lambda dataset=dataset: DataLoader(dataset, 8)) for dataset in datasets]
     rows = [row for _ in range(300) for site in sites for row in site.rows()]

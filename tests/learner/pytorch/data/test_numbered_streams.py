@@ -183,6 +183,7 @@ def test_a_stream_of_version_0_10__keeps_its_position__and_is_checked_from_then_
 @pytest.mark.parametrize("kinds", [("indexable stream", "counting stream"), ("counting stream", "indexable stream")])
 def test_a_site_that_would_divide_the_stream_in_another_way__is_refused(kinds: tuple[str, str]) -> None:
     fleet = Fleet(2)
+    fleet.by = "rows"
     first, second = (Site(fleet, lambda kind=kind: LOADERS[kind](Place())) for kind in kinds)
     first.step()
     with pytest.raises(ConfigError, match="give all sites the same loader and library"):
@@ -261,6 +262,7 @@ def test_two_wants_for_one_data_set__are_a_protocol_fault(sources: tuple[Source,
 
 def test_an_indexable_stream__does_not_start_over__if_the_run_has_numbered_its_batches() -> None:
     fleet = Fleet()
+    fleet.by = "rows"
     first = Site(fleet, lambda: LOADERS["counting stream"](Place()))
     rows = first.rows(30)
     first.stop()
@@ -355,3 +357,28 @@ def test_an_equal_field__shows_a_fixed_order__unless_it_only_counts_up(step: int
     site = Site(Fleet(), lambda: DataLoader(Unseeded(), 4))
     site.step()
     assert site.leader.rows.layout.is_one_way == is_random
+
+
+def test_a_stream_with_its_own_generator__repeats_nothing() -> None:
+    class Windows(IterableDataset):
+        def __init__(self) -> None:
+            self.rng = random.Random(0)
+
+        def __iter__(self) -> Iterator[int]:
+            return (self.rng.randrange(10**12) for _ in range(640))
+
+    assert len(set(Site(Fleet(), lambda: DataLoader(Windows(), 32)).rows(400))) == 400 * 32
+
+
+def test_rows_that_a_stream_holds_out__are_never_trained_on() -> None:
+    class HoldsOut(IterableDataset):
+        def __len__(self) -> int:
+            return 3232
+
+        def __getitem__(self, row: int) -> int:
+            return range(3232)[row]
+
+        def __iter__(self) -> Iterator[int]:
+            return (self[row] for row in range(3232) if row % 50)
+
+    assert all(row % 50 for row in Site(Fleet(), lambda: DataLoader(HoldsOut(), 32)).rows(101))

@@ -25,8 +25,6 @@ from atoll.learner.pytorch.data.stream_files import chain_of, copy_around
 from atoll.protocol.data_messages import StreamLayout
 
 COMPARED_BATCHES = 16
-OWN_ORDERS = 8
-"""Number of orders that a stream gets if it counts its own passes. Reaching each costs one start of the stream."""
 SEED_STEP = 1_000_003
 """Distance between the seeds of two ranks. It is far above any number of passes."""
 BatchChecksums = list[dict[str, Field]]
@@ -41,8 +39,9 @@ def _open_copy(loader: Any, seed: int, number: int) -> Iterator[Any]:
 def _open_counting_copy(loader: Any, seed: int, number: int) -> Iterator[Any]:
     """Return a pass of a stream that changes its order with each start, and keeps that state in its attributes."""
     copy = copy_loader(loader)
-    for _ in range(number % OWN_ORDERS):
-        next(seeded_pass(copy, number, seed), None)
+    for earlier in range(number):
+        for _ in seeded_pass(copy, earlier, seed):
+            pass
     return seeded_pass(copy, number, seed)
 
 

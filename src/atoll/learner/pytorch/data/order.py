@@ -72,13 +72,14 @@ class DataOrder:
         by_epoch: bool = False,
         verify: bool | None = None,
         accumulation: int = 1,
+        by: str | None = None,
     ) -> Generator[Any, None, None]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
 
         A new loop over the same loader closes the older loop, which the script may have opened only to look at one
         batch.
         """
-        request = LoopRequest(loader, shared, by_epoch, verify, accumulation)
+        request = LoopRequest(loader, shared, by_epoch, verify, accumulation, by)
         older = self._loops.pop(id(loader), None)
         if older is not None:
             older.close()

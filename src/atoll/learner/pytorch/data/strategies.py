@@ -46,6 +46,7 @@ class LoopRequest(NamedTuple):
     """Whether the script has epochs."""
     verify: bool | None
     accumulation: int
+    by: str | None
 
 
 class CountedBatch(NamedTuple):
@@ -180,7 +181,7 @@ class Streams:
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
         """Return a stream over leased files; None if the loader has no known files, or is a validation."""
         leases = self._leases
-        files = files_of(request.loader, leases)
+        files = files_of(request.loader, leases, request.by)
         if files is None or not can_lease(files):
             return None
         epochs = partial(self._counted_epochs, by_epoch=request.by_epoch)

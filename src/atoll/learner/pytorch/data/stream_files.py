@@ -62,7 +62,7 @@ class LoaderFiles:
         return loader  # type: ignore[no-any-return]
 
 
-def files_of(loader: Any, leases: Leases) -> Files | None:
+def files_of(loader: Any, leases: Leases, by: str | None = None) -> Files | None:
     """Return the files of a loader; None if it has none that Atoll can divide."""
     if isinstance(loader, Files):
         return loader
@@ -73,7 +73,9 @@ def files_of(loader: Any, leases: Leases) -> Files | None:
     accelerate_divides = bool(names & {"DataLoaderDispatcher", "IterableDatasetShard"})
     if "DataLoaderShard" in names and leases.ranks > 1 and not accelerate_divides:
         return None  # Accelerate has left this rank only some of the files.
-    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1]) or indexed_mix(chain, leases)
+    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1])
+    if dataset is None and by == "rows":
+        dataset = indexed_mix(chain, leases)
     if dataset is None:
         return None
     chain = [plain_loader(part) for part in chain]
