@@ -47,8 +47,8 @@ LAYERS = {
     "storage": ("directory", "tape", "models", "logs", "checkpoints"),
     "monitor": ("view", "analysis", "display", "remote"),
     "syncer/machine": (
-        "events.py", "context.py", "learners", "model", "weights", "slots", "lifecycle", "intake", "recovery",
-        "syncer.py",
+        "events.py", "context.py", "learners", "data", "model", "weights", "slots", "lifecycle", "intake",
+        "recovery", "syncer.py",
     ),
 }  # fmt: skip
 """The groups inside the largest folders. Each may import only those before it."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from atoll.protocol.data_messages import Piece
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.syncer.machine.learners.row_offers import first_untouched
+from atoll.syncer.machine.data.row_offers import first_untouched
 
 
 def ranges_of(pieces: Iterable[Piece], rows: int) -> list[range]:

@@ -22,8 +22,8 @@ from atoll.protocol.messages import Advice, Leave, Refuse, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import LeaseLine, NoticeLine, ReadLine
+from atoll.syncer.machine.data.row_offers import MINIMUM_LEASE_CAP
 from atoll.syncer.machine.events import Send, StreamClosed, Write
-from atoll.syncer.machine.learners.row_offers import MINIMUM_LEASE_CAP
 from tests.support.row_positions import leased_until, ranges_of, read_count
 from tests.support.row_requests import rows_request
 from tests.support.syncer_bench import Bench, S, back, restarted, two

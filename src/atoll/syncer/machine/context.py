@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import count
 
 from atoll.common.state_machine import SetTimer
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import SyncerMessage
+from atoll.protocol.data_messages import Piece
+from atoll.protocol.messages import SessionId, SyncerMessage
 from atoll.protocol.plan import Plan
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, NoticeLine, Record, TrafficLine
+from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, NoticeLine, ReadLine, Record, TrafficLine
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
@@ -75,6 +77,12 @@ class Context:
     def commit_done(self, record: Record) -> None:
         self.pending_commits -= 1
         self.committed.feed(record)
+
+    def free_pieces(self, session: SessionId, is_selected: Callable[[Piece], bool] | None = None) -> None:
+        """Let others lease a session's unread pieces, or the selected ones. The session may still read them too."""
+        pieces = tuple(filter(is_selected, self.data.pieces_of(session)))
+        if pieces:
+            self.write(ReadLine(self.now_ns, session, (), pieces), sync=True)
 
     def set_timer(self, at_ns: int | None) -> None:
         """Request a Wake event at this time, unless the timer is already set to it."""

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.protocol.data_messages import Fingerprint
-from atoll.syncer.machine.learners.datasets import fingerprint_difference
+from atoll.syncer.machine.data.datasets import fingerprint_difference
 
 
 def fingerprint(row: Callable[[int], Any]) -> Fingerprint:

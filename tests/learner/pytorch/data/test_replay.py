@@ -30,7 +30,7 @@ from atoll.protocol.messages import SessionId
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.storage.tape.records import LeaseLine, ReadLine
-from atoll.syncer.machine.learners.row_offers import RowPlanner
+from atoll.syncer.machine.data.row_offers import RowPlanner
 from tests.support.data_fleet import SESSION_PLANS
 from tests.support.fixed_leases import Reader
 

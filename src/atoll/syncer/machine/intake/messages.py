@@ -9,17 +9,17 @@ from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalK
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.data.independent_draws import record_draw, report_repeats
+from atoll.syncer.machine.data.leases import DataLeases, record_offsets
+from atoll.syncer.machine.data.same_batches import SameBatches, describe_same_batches
 from atoll.syncer.machine.intake.departures import Departures
 from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.intake.recipes import Recipes
 from atoll.syncer.machine.learners.differences import Differences
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.fleet_batch import FleetBatch
-from atoll.syncer.machine.learners.independent_draws import record_draw, report_repeats
-from atoll.syncer.machine.learners.leases import DataLeases, record_offsets
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
-from atoll.syncer.machine.learners.same_batches import SameBatches, describe_same_batches
 from atoll.syncer.machine.learners.site_networks import SiteNetworks
 from atoll.syncer.machine.learners.skipped_steps import SkippedSteps
 from atoll.syncer.machine.learners.translations import ChangeNotices

@@ -1,1 +1,1 @@
-"""The state of each learner: its session, data, token counts and open contributions."""
+"""The state of each learner: its session, token counts and open contributions."""

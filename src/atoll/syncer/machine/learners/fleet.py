@@ -16,7 +16,6 @@ from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.records import FleetLine
 from atoll.storage.tape.states import DataKind
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.leases import free_pieces
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 
 DECLARED_BY = {
@@ -127,7 +126,7 @@ class Fleet:
         for member in self._roster:
             self._roster.follow_exclusion(member)
             if self._roster.is_excluded(member):
-                free_pieces(self._ctx, member)
+                self._ctx.free_pieces(member.session)
 
     def _change(self, fleet: FleetLine) -> None:
         if fleet != self._ctx.fleet:

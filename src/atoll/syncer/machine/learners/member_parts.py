@@ -11,13 +11,11 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.method.weighting import Work
 from atoll.protocol.config import STEPS_MAX, RunConfig
-from atoll.protocol.data_messages import DataSet
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Draw, Outcome, Report
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.protocol.site_changes import SiteChanges
-from atoll.syncer.machine.learners.file_offers import OwnFiles
 
 MEAN_REPORTS = 100
 """Number of reports over which step times are averaged to compare learners."""
@@ -179,25 +177,15 @@ class RunPosition:
 
 @dataclass(slots=True)
 class MemberData:
-    """The training data that a learner reads."""
+    """The properties of a learner's data by which it is compared with the others."""
 
-    sources: dict[int, OwnFiles] = field(default_factory=dict)
-    """Its sources, by the learner's own keys."""
     identity: Hashable = None
     """A value that is equal for learners that read the same shared data; None while unknown."""
+    reads_files: bool = False
     may_be_skewed: bool = False
     """Whether the learner's batches may not be a fair sample of the data, as with unshuffled rows."""
-    unleased_samples: int = 0
-    """Samples that it had read without a lease at its newest request."""
-    listed_sources: set[int] = field(default_factory=set)
-    """Numbers of all sources that the session has listed to this syncer."""
     draw: Draw | None = None
     """The order in its newest report, if other learners may read the same samples in another one."""
-
-    @property
-    def dataset(self) -> DataSet | None:
-        """The data set that it reads; None if it reads only files."""
-        return next((own.source.dataset for own in self.sources.values() if own.source.dataset is not None), None)
 
 
 @dataclass(slots=True)

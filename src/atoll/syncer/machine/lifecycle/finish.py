@@ -20,10 +20,10 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
 from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.data.row_offers import report_unread
 from atoll.syncer.machine.events import RunOver, SettingsRequested
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
-from atoll.syncer.machine.learners.row_offers import report_unread
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine

@@ -230,8 +230,8 @@ class Screening:
         A healthy site may read another language for a day, or be the first that has a new mix of files.
         """
         others = [other for other in self._roster.ready() if other is not member]
-        reads_files = member.data.sources and member.data.dataset is None
-        has_other_files = reads_files and all(other.data.identity != member.data.identity for other in others)
+        has_other_data = all(other.data.identity != member.data.identity for other in others)
+        has_other_files = member.data.reads_files and has_other_data
         return not (member.data.may_be_skewed or has_other_files)
 
     def _may_exclude(self) -> bool:

@@ -24,7 +24,7 @@ from atoll.protocol.data_messages import (
 )
 from atoll.protocol.file_order import shuffled_names
 from atoll.storage.tape.data_ledger import DataLedger, Position
-from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
+from atoll.syncer.machine.data.lease_size import Supply, lease_files, preferred_files
 
 COMPLETE_SHARE = 0.75
 """A lease is complete at this share of its planned size, because the rest is not worth reading another file."""

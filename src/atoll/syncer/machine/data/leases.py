@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from math import ceil
 
 from atoll.protocol.data_messages import (
@@ -21,11 +21,12 @@ from atoll.protocol.data_messages import (
 from atoll.storage.tape.records import LeaseLine, ReadLine
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.file_offers import LeasePlanner, OwnFiles
-from atoll.syncer.machine.learners.file_watch import FileWatch
+from atoll.syncer.machine.data.file_offers import LeasePlanner, OwnFiles
+from atoll.syncer.machine.data.file_watch import FileWatch
+from atoll.syncer.machine.data.listings import Listing, Listings
+from atoll.syncer.machine.data.row_offers import RowPlanner, select_reclaimable_pieces
+from atoll.syncer.machine.data.sources import Sources
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.row_offers import RowPlanner, select_reclaimable_pieces
-from atoll.syncer.machine.learners.sources import Sources
 
 
 def record_offsets(ctx: Context, member: Member, read: tuple[Piece, ...], returned: tuple[Piece, ...] = ()) -> None:
@@ -34,28 +35,22 @@ def record_offsets(ctx: Context, member: Member, read: tuple[Piece, ...], return
         ctx.write(ReadLine(ctx.now_ns, member.session, read, returned))
 
 
-def free_pieces(ctx: Context, member: Member, is_selected: Callable[[Piece], bool] | None = None) -> None:
-    """Let others lease a learner's unread pieces, or the selected ones. The learner may still read them too."""
-    pieces = tuple(filter(is_selected, ctx.data.pieces_of(member.session)))
-    if pieces:
-        ctx.write(ReadLine(ctx.now_ns, member.session, (), pieces), sync=True)
-
-
 class DataLeases:
     """Answers requests for data."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._sources = Sources(ctx, roster)
-        self._watch = FileWatch(ctx, roster)
+        self._listings = Listings(roster)
+        self._sources = Sources(ctx, roster, self._listings)
+        self._watch = FileWatch(ctx, roster, self._listings)
 
     def handle_request(self, member: Member, message: DataRequest) -> str | None:
         """Record a learner's offsets, and lease pieces to it. Return the fault if the request breaks the protocol."""
         ctx = self._ctx
         held = ctx.data.held.get(member.session)
         number = held.number if held else 0
-        fault = _request_fault(message, number) or _wants_fault(member, message)
+        fault = _request_fault(message, number) or _wants_fault(self._listings.of(member), message)
         if fault is not None:
             return fault
         if message.number > number:  # This comes first, because a data set that has grown inherits a position.
@@ -66,11 +61,11 @@ class DataLeases:
             ctx.send(member.stream, DataGranted(message.number, fault=refusal))
             return None
         if message.unreadable is not None:
-            for own in member.data.sources.values():
+            for own in self._listings.of(member).sources.values():
                 own.set_unreadable(message.unreadable)
         if held and message.number == number:  # A repeated request gets the same leases again.
             self._answer(member, message, held.granted)
-        elif any(want.key not in member.data.sources for want in message.wants):
+        elif any(want.key not in self._listings.of(member).sources for want in message.wants):
             ctx.send(member.stream, DataGranted(message.number, needs_sources=True))
         else:
             self._grant(member, message)
@@ -84,7 +79,7 @@ class DataLeases:
         if leases:
             ctx.write(LeaseLine(ctx.now_ns, member.session, message.number, leases), sync=True)
         if self._roster.is_excluded(member):
-            free_pieces(ctx, member)
+            ctx.free_pieces(member.session)
         self._answer(member, message, leases, skipped_passes)
 
     def _answer(
@@ -94,7 +89,7 @@ class DataLeases:
         answer = DataGranted(
             message.number,
             leases,
-            needs_sources=not member.data.sources and not leases,
+            needs_sources=not self._listings.of(member).sources and not leases,
             must_wait=must_wait,
             skipped_passes=skipped_passes,
             growth=self._growth_of(leases),
@@ -117,7 +112,7 @@ class DataLeases:
         planners: dict[int, LeasePlanner | RowPlanner] = {}
         pieces_left = PIECES_MAX - len(ledger.pieces_of(member.session))
         for index, want in enumerate(wants):
-            own = member.data.sources[want.key]
+            own = self._listings.of(member).sources[want.key]
             if want.file_samples:
                 own.file_samples = want.file_samples
             if own.number not in planners and own.source.dataset is None:
@@ -137,7 +132,7 @@ class DataLeases:
         is_selected = select_reclaimable_pieces(source, ctx.data.position(number), want, epochs)
         for other in self._roster:
             if not other.ready:
-                free_pieces(ctx, other, is_selected)
+                ctx.free_pieces(other.session, is_selected)
         return RowPlanner(
             source, ctx.data.position(number), len(self._roster.ready()), epochs, self._first_row(member, number)
         )
@@ -145,7 +140,7 @@ class DataLeases:
     def _first_row(self, member: Member, number: int) -> int:
         """Return the lowest row that a learner can read: after its previous lease if its stream is one-way, else 0."""
         held = self._ctx.data.held.get(member.session)
-        dataset = member.data.dataset
+        dataset = self._listings.of(member).dataset
         if held is None or dataset is None or not dataset.is_one_way:
             return 0
         return max((piece.stop for lease in held.granted for piece in lease if piece.source == number), default=0)
@@ -158,9 +153,14 @@ class DataLeases:
         if untaken_files < own.source.readers:
             for other in self._roster:
                 if other.state is MemberState.AWAY:
-                    free_pieces(ctx, other, lambda piece: piece.source == own.number)
+                    ctx.free_pieces(other.session, lambda piece: piece.source == own.number)
         present = [other for other in self._roster.present() if other is not member]
-        others = [files for other in present for files in other.data.sources.values() if files.number == own.number]
+        others = [
+            files
+            for other in present
+            for files in self._listings.of(other).sources.values()
+            if files.number == own.number
+        ]
         learners = 1 + len(present)
         if member.is_founder:
             learners = max(learners, ctx.plan.sites)
@@ -186,9 +186,9 @@ def _request_fault(message: DataRequest, number: int) -> str | None:
     return None
 
 
-def _wants_fault(member: Member, message: DataRequest) -> str | None:
+def _wants_fault(listing: Listing, message: DataRequest) -> str | None:
     """Return a fault if a request asks for several leases of a data set. All ranks together are its one reader."""
-    sources = message.sources or [own.source for own in member.data.sources.values()]
+    sources = message.sources or [own.source for own in listing.sources.values()]
     dataset_keys = {source.key for source in sources if source.dataset is not None}
     if sum(want.key in dataset_keys for want in message.wants) > 1:
         return "it asked for more than one lease of a data set"

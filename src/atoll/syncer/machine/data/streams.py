@@ -10,7 +10,7 @@ from collections.abc import Collection
 from atoll.protocol.data_messages import DataSet, StreamLayout
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
-from atoll.syncer.machine.learners.datasets import INDEPENDENT, fingerprint_difference
+from atoll.syncer.machine.data.datasets import INDEPENDENT, fingerprint_difference
 
 ON_PURPOSE = (
     "To begin other data on purpose, pass verify=False to learner.batches. If a trainer calls that for you, start a "

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from atoll.protocol.data_messages import DataRequest, FileAccess, Piece, UnreadableFile
 from atoll.protocol.problems import Problem
-from atoll.syncer.machine.learners.file_offers import OwnFiles, may_postpone, may_skip, unread_files
+from atoll.syncer.machine.data.file_offers import OwnFiles, may_postpone, may_skip, unread_files
 
 NAMED_FILES_MAX = 3
 UNREAD_SHARE_MIN = 0.1

@@ -19,8 +19,9 @@ from atoll.protocol.messages import WASTED, Advice
 from atoll.storage.tape.data_ledger import Position
 from atoll.storage.tape.data_state import CatalogEntry, StoredPosition
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.data.listings import Listings
+from atoll.syncer.machine.data.row_offers import first_untouched
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.row_offers import first_untouched
 
 DIFFERENT_MAX = 0.25
 """Share of the sampled rows that may differ between equal data sets, because some are augmented at random."""
@@ -38,9 +39,10 @@ INDEPENDENT = "so some rows will repeat, and an epoch may cover only 75% of them
 class DataSets:
     """The data sets in the run's catalog, and those that the learners read."""
 
-    def __init__(self, ctx: Context, roster: Roster) -> None:
+    def __init__(self, ctx: Context, roster: Roster, listings: Listings) -> None:
         self._ctx = ctx
         self._roster = roster
+        self._listings = listings
 
     def find(self, dataset: DataSet) -> CatalogEntry | None:
         """Return the known data set that equals this one, if there is one.
@@ -115,7 +117,7 @@ class DataSets:
         """Return another learner and its data set: a connected one, or else one that has reported to this syncer."""
         seen = [other for other in self._roster if other.stream is not None or other.pace.echo_at_ns]
         for other in sorted(seen, key=lambda other: other.stream is None):
-            theirs = other.data.dataset or self._leased_dataset(other, ours)
+            theirs = self._listings.of(other).dataset or self._leased_dataset(other, ours)
             if theirs is not None and other is not member:
                 return other, theirs
         return None

@@ -9,14 +9,15 @@ from dataclasses import replace
 from atoll.protocol.data_messages import DataRequest, LeaseRequest, Piece, UnreadableFile
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.file_offers import OwnFiles, unread_files
-from atoll.syncer.machine.learners.file_problems import (
+from atoll.syncer.machine.data.file_offers import OwnFiles, unread_files
+from atoll.syncer.machine.data.file_problems import (
     early_repeats,
     site_problem,
     source_problem,
     unleased_repeats,
     unreadable_everywhere,
 )
+from atoll.syncer.machine.data.listings import Listings
 from atoll.syncer.machine.learners.members import Member, Roster
 
 SourceReaders = dict[OwnFiles, Member]
@@ -26,9 +27,10 @@ SourceReaders = dict[OwnFiles, Member]
 class FileWatch:
     """Publishes unreadable files and early repeats. They stay in the status after the last learner has left."""
 
-    def __init__(self, ctx: Context, roster: Roster) -> None:
+    def __init__(self, ctx: Context, roster: Roster, listings: Listings) -> None:
         self._ctx = ctx
         self._roster = roster
+        self._listings = listings
         self._keys: set[str] = set()
         """Keys of the problems that were published last."""
         self._unleased: dict[str, Problem | None] = {}
@@ -36,8 +38,8 @@ class FileWatch:
 
     def review(self, member: Member, request: DataRequest) -> bool:
         """Update the problems after a learner's request. Return whether that learner must wait."""
-        earlier_samples = member.data.unleased_samples
-        member.data.unleased_samples = request.unleased_samples
+        earlier_samples = self._listings.of(member).unleased_samples
+        self._listings.of(member).unleased_samples = request.unleased_samples
         self._unleased[member.session.name] = unleased_repeats(member.session.name, request, earlier_samples)
         self._unleased = {name: problem for name, problem in self._unleased.items() if self._roster.by_name(name)}
         problems: dict[str, Problem | None] = {}
@@ -68,7 +70,7 @@ class FileWatch:
         Call this before the leases are in the ledger.
         """
         for want, lease in zip(wants, leases, strict=True):
-            own = member.data.sources[want.key]
+            own = self._listings.of(member).sources[want.key]
             position = self._ctx.data.position(own.number)
             begins_epoch = any(piece.epoch > position.epoch for piece in lease)
             if want.epochs and own.unreadable and begins_epoch:
@@ -88,7 +90,7 @@ class FileWatch:
         """Return the online learners of each source of files, by its number."""
         sources = defaultdict[int, SourceReaders](dict)
         for member in self._roster.present():
-            for own in member.data.sources.values():
+            for own in self._listings.of(member).sources.values():
                 if own.source.dataset is None:
                     sources[own.number][own] = member
         return sources
@@ -108,7 +110,9 @@ class FileWatch:
         held = defaultdict[OwnFiles, list[Piece]](list)
         for member in self._roster.present():
             repeating = {
-                own.number: own for own in member.data.sources.values() if ledger.position(own.number).epoch > 0
+                own.number: own
+                for own in self._listings.of(member).sources.values()
+                if ledger.position(own.number).epoch > 0
             }
             if not repeating:
                 continue

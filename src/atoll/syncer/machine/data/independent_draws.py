@@ -18,7 +18,7 @@ from atoll.protocol.messages import Draw
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.tape.records import DrawLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.datasets import is_similar_length
+from atoll.syncer.machine.data.datasets import is_similar_length
 from atoll.syncer.machine.learners.members import Roster
 
 REPEATS_MIN = 0.01

@@ -18,10 +18,10 @@ from atoll.protocol.messages import WASTED
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.storage.tape.records import SourceLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.datasets import DataSets, describe_change
-from atoll.syncer.machine.learners.file_offers import OwnFiles
-from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.streams import (
+from atoll.syncer.machine.data.datasets import DataSets, describe_change
+from atoll.syncer.machine.data.file_offers import OwnFiles
+from atoll.syncer.machine.data.listings import Listings
+from atoll.syncer.machine.data.streams import (
     ON_PURPOSE,
     confirm_order,
     describe_own_order,
@@ -29,6 +29,7 @@ from atoll.syncer.machine.learners.streams import (
     indexed_stream_refusal,
     stream_mismatch,
 )
+from atoll.syncer.machine.learners.members import Member, Roster
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
@@ -39,10 +40,11 @@ WEIGHT_DECIMALS = 3
 class Sources:
     """Gives each source of a learner its number in the run."""
 
-    def __init__(self, ctx: Context, roster: Roster) -> None:
+    def __init__(self, ctx: Context, roster: Roster, listings: Listings) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._datasets = DataSets(ctx, roster)
+        self._listings = listings
+        self._datasets = DataSets(ctx, roster, listings)
         self._reported: set[tuple[int, int]] = set()
         """Lists of files that were seen before and need no notice, as (source number, sum of the names' hashes)."""
 
@@ -56,7 +58,7 @@ class Sources:
             return refusal
         if is_first_request:
             self._confirm_stream(message.sources)
-        member.data.sources = {}
+        self._listings.of(member).sources = {}
         has_data = bool(self._ctx.data.catalog)
         matches = [(source, self._match_scores(source)) for source in message.sources]
         # Sources of one mix may share files, but each needs its own position. So the best matches choose first.
@@ -75,16 +77,17 @@ class Sources:
             # In the script's own order, an adopted run would begin with the very files that plain training has read.
             shuffles = source.shuffles or self._ctx.config.adopt == 1
             bits = self._ctx.data.bits(number)
-            member.data.sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
-            member.data.listed_sources.add(number)
-        dataset = member.data.dataset
+            self._listings.of(member).sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
+            self._listings.of(member).numbers.add(number)
+        dataset = self._listings.of(member).dataset
+        member.data.reads_files = dataset is None
         if dataset is not None and dataset.is_one_way:  # A random stream is another source at each site.
             member.data.identity = dataset.layout
             return None
         # Names are hashes, so their count and their sum serve as a checksum of the list of files.
         member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
-            for own in member.data.sources.values()
+            for own in self._listings.of(member).sources.values()
         )
         return None
 
@@ -94,7 +97,7 @@ class Sources:
         if dataset is None or dataset.layout is None:
             return None
         name = member.session.name
-        mismatch = stream_mismatch(self._ctx.data, name, dataset, member.data.listed_sources)
+        mismatch = stream_mismatch(self._ctx.data, name, dataset, self._listings.of(member).numbers)
         if mismatch is None:
             return None
         if dataset.is_strict:
@@ -160,13 +163,15 @@ class Sources:
             return None
         count = sum(len(source.names) for source in sources) // NAME_BYTES
         for other in self._roster.present():
-            if other.data.dataset is not None and other.data.dataset.layout is not None:
+            if self._listings.of(other).dataset is not None and self._listings.of(other).dataset.layout is not None:
                 return (
                     f"the data of learner {member.session.name} is divided by files, but the stream of learner "
                     f"{other.session.name} can be divided only by batches; give all sites the same loader and library"
                 )
-            theirs = sum(len(own.names) for own in other.data.sources.values())
-            is_comparable = other.data.dataset is None and len(other.data.sources) == len(sources)
+            theirs = sum(len(own.names) for own in self._listings.of(other).sources.values())
+            is_comparable = self._listings.of(other).dataset is None and len(self._listings.of(other).sources) == len(
+                sources
+            )
             if other is not member and is_comparable and theirs != count:
                 return (
                     f"learner {member.session.name} streams {count:,} files, but learner {other.session.name} streams "
@@ -182,7 +187,7 @@ class Sources:
         ctx = self._ctx
         ledger = self._ctx.data
         names = names_in(source.names)
-        assigned = {own.number for own in member.data.sources.values()}
+        assigned = {own.number for own in self._listings.of(member).sources.values()}
         candidates = (scores.keys() & ledger.catalog.keys()) - assigned
         if candidates:
             number = max(sorted(candidates), key=scores.__getitem__)
@@ -230,7 +235,7 @@ class Sources:
         catalog = self._ctx.data.catalog
         sizes = {number: len(source.names) // NAME_BYTES for number, source in catalog.items()}
         sizes[kept] = sizes.get(kept, 0) + new_files
-        used = {kept, *(own.number for member in self._roster for own in member.data.sources.values())}
+        used = {kept, *(own.number for member in self._roster for own in self._listings.of(member).sources.values())}
         used |= {piece.source for held in self._ctx.data.held.values() for piece in held.pieces.values()}
         unused = [number for number in sizes if number not in used]
         while len(sizes) > CATALOG_SOURCES_MAX or sum(sizes.values()) > CATALOG_FILES_MAX:
