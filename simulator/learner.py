@@ -113,9 +113,9 @@ class SimLearner:
         self.reader: SimReader = (
             before.reader if before else SimReader(world.dataset_rows, spec.rows, spec.batches_ahead)
         )
-        self.reader.private = spec.private
-        self.reader.weight = spec.data_weight
-        self.reader.uneven = spec.uneven
+        self.reader.usage.is_private = spec.private
+        self.reader.usage.weight = spec.data_weight
+        self.reader.usage.is_uneven = spec.uneven
         executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
         self._core: LearnerCore
         if before is None:
@@ -373,7 +373,7 @@ class SimLearner:
         if self.machine.counts_steps:
             self._world.checkers.steps(self)
             decay = self.body.step(tokens) or NO_DECAY
-            self.reader.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None
+            self.reader.usage.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None
             self._read_batch()
         self._call_core(self._core.step, tokens, 1.0, decay)
         self._world.after_learner(self)

@@ -141,7 +141,13 @@ def test_numbers_of_concepts() -> None:
         "settings": len(fields(RunConfig)),
         "tape lines": len(get_args(Record)),
     }
-    assert numbers == {"commands": 18, "options": 65, "settings": 35, "tape lines": 34}
+    assert numbers == {"commands": 18, "options": 66, "settings": 35, "tape lines": 34}
+
+
+def test_readers_of_data__see_only_the_narrow_interface() -> None:
+    readers = [SOURCE / "learner/data" / f"{name}.py" for name in ("sampler", "streams", "file_stream", "file_reader")]
+    for path in [*readers, *(SOURCE / "learner/pytorch/data").glob("*.py")]:
+        assert not imports(path) & {"atoll.learner.data.rank_data", "atoll.learner.data.site_data"}, path
 
 
 def test_no_bytecode_is_inspected() -> None:

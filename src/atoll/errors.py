@@ -140,7 +140,7 @@ class DivergedError(AtollError):
 
 
 class DataKindError(ConfigError):
-    """Raised by `step`: this learner repeats another's batches, or its `shared` or `data_weight` does not fit."""
+    """The run refuses this learner's data: it differs, repeats another's, or has another `shared` or `data_weight`."""
 
 
 class OptimizerError(ConfigError):

@@ -124,7 +124,7 @@ def test_sampler__shares_the_rows() -> None:
     exec(snippet("atoll.Sampler"), space)
     reader = space["loader"].sampler.leases = Reader(leased=64)
     assert next(iter(space["loader"])).tolist() == rows_at(0, 32, 64, "r").tolist()
-    assert reader.drawn == 32
+    assert reader.rows.drawn == 32
 
 
 def test_all_snippets_are_here() -> None:

@@ -62,12 +62,10 @@ dataset = Shards()
 
 with atoll.join(model, optimizer, steps=150) as learner:
     state_file = Path(f"{learner.name}.{RANK}.state")
-    has_state = state_file.exists()
-    if has_state:
+    if state_file.exists():
         dataset.load_state_dict(json.loads(state_file.read_text()))
+        Path("restored").touch()
     for step, batch in enumerate(learner.batches(DataLoader(dataset, BATCH_ROWS))):
-        if has_state:
-            Path("restored").touch()
         with open(f"{learner.name}.{RANK}.rows", "a") as file:
             print(json.dumps(batch[:, 0].tolist()), file=file)
         model(batch / 1e4).sum().backward()

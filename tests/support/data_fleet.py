@@ -13,10 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from atoll.learner.data import leases
-from atoll.learner.data.leases import Answers, FollowerData, LeasedData, Leases
+from atoll.learner.data import site_data
+from atoll.learner.data.leases import ReaderSetup
+from atoll.learner.data.rank_data import RankData
 from atoll.learner.data.reader_watch import ReaderWatch
-from atoll.learner.machine.shared_files import Assignment, FeedState
+from atoll.learner.data.site_data import Answers, FollowerData, LeaderData
+from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.data.stream_files import chain_of
 from atoll.protocol.agent_messages import MessageReceived
@@ -53,14 +55,13 @@ class Site:
             fleet.bench.join(self.name)
         self._inbox: list[Any] = []
         firsts = {n: deque[tuple[Answers, int]]() for n in range(1, ranks * peers)}
+        setup = ReaderSetup("r", ranks=ranks, **fleet.setup)
         client = SimpleNamespace(
             lock=fleet.lock, send=self._send, wait=self._wait, receive=self._receive, flush=list, put_back=list
         )
-        self.leader = LeasedData("r", client)
-        self.leader.ranks = ranks
-        self._followers = [FollowerData("r", n // peers, ranks, queue.popleft) for n, queue in firsts.items()]
+        self.leader = LeaderData(setup._replace(has_one_process=not firsts), client)
+        self._followers = [FollowerData(setup._replace(rank=n // peers), queue.popleft) for n, queue in firsts.items()]
         if self._followers:
-            self.leader.has_one_process = False
             self.leader.send_first = lambda *first: [queue.append(first) for queue in firsts.values()]
         self._connect_readers()
         self._watches: list[ReaderWatch] = []
@@ -73,27 +74,28 @@ class Site:
         self.read(make)
 
     @property
-    def ranks(self) -> list[Leases]:
+    def ranks(self) -> list[RankData]:
         return [self.leader, *self._followers]
 
     def _connect_readers(self) -> None:
         """Replace the ranks' links for waiting readers. A follower's reader also does the work of rank 0's thread."""
 
-        def send_late_leases(assignments: list[Assignment]) -> None:
+        def send_late_leases(answers: Answers) -> None:
             for follower in self._followers:
-                follower.feeds.receive(assignments)
+                follower.queue_leases(answers)
 
         def serve_waiting(rank: int, states: list[FeedState]) -> None:
-            if states:
-                self.leader.waiting_reports.append((rank, states))
+            follower = self._followers[rank - 1]
+            FollowerData._serve_waiting(follower, states)
             self.leader.serve_waiting_readers()
-            self._followers[rank - 1].feeds.install()
+            follower.feeds.install()
 
         self.leader.send_late_leases = send_late_leases
         for rank, follower in enumerate(self._followers, 1):
+            follower.send_waiting = lambda waiting, rank=rank: self.leader.waiting_reports.append((rank, waiting))
             follower._serve_waiting = partial(serve_waiting, rank)
 
-    def read(self, make: Callable[[], Any], verify: bool | None = None) -> None:
+    def read(self, make: Callable[[], Any], verify: bool = True) -> None:
         """Switch to another loader."""
         for loop in self.loops:
             loop.close()
@@ -122,8 +124,8 @@ class Site:
 
     def _wait(self, timeout_s: float) -> list[MessageReceived]:
         has_lease = any(any(answer.leases) for answer in self._inbox)
-        if not has_lease and isinstance(leases.time, SimpleNamespace):
-            leases.time.s += timeout_s
+        if not has_lease and isinstance(site_data.time, SimpleNamespace):
+            site_data.time.s += timeout_s
         if self.leader.steps > 0:
             self.fleet.waits += 1
         inbox = self._inbox
@@ -131,7 +133,7 @@ class Site:
         return [MessageReceived(message, 0) for message in inbox]
 
     def _receive(self) -> list[MessageReceived]:
-        is_silent = not self.is_online and not self.leader.requests.is_unreachable(leases.time.monotonic_ns())
+        is_silent = not self.is_online and not self.leader.requests.is_unreachable(site_data.time.monotonic_ns())
         return self._wait(WAIT_S if is_silent else 0.0)
 
     def step(self) -> list[Any]:
@@ -149,7 +151,7 @@ class Site:
         self._inbox = []
         for rank, follower in enumerate(self._followers, 1):
             follower.record_step()
-            states, offsets, _ = follower.feeds.report(follower.steps, leases.time.monotonic())
+            states, offsets, _ = follower.feeds.report(follower.steps, site_data.time.monotonic())
             self.leader.record_other_ranks({rank: states}, {rank: offsets} if offsets else {})
         self.leader.record_step()
         answers = self.leader.take_answers()
@@ -205,7 +207,9 @@ class Fleet:
         self.sites: list[Site] = []
         self.passes = 0.0
         self.waits = 0
-        self.by: str | None = None
+        self.setup: dict[str, Any] = {}
+        """Further fields of each rank's `ReaderSetup`."""
+        self.by: Any = None
         """The argument `by` of all sites."""
 
     @property

@@ -28,6 +28,8 @@ class Place(NamedTuple):
     batch: int = 4
     restored: int = 0
     """Samples that the script tells its stream to skip."""
+    start: int = 0
+    """A number that is equal on the ranks of one session, and differs between all sessions."""
 
 
 def shuffled(size: int, seed: Any) -> list[int]:
@@ -179,3 +181,5 @@ LOADERS: dict[str, Callable[[Place], Any]] = {
     "random stream": stream_loader(RandomStream),
     "reseeded stream": stream_loader(ReseededStream),
 }
+DIVISIONS = {"indexable stream": "rows", "random stream": "seed", "reseeded stream": "seed"}
+"""The argument `by` of those kinds that need one."""

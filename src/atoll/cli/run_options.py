@@ -12,13 +12,14 @@ from pathlib import Path
 from atoll.cli.console import OutputOptions
 from atoll.common.bucket import Location
 from atoll.common.options import advanced, argument, option
-from atoll.common.script_state import ATTACH, DATA_WEIGHT, GPU_BUFFER_LIMIT, PRIVATE_DATA
+from atoll.common.script_state import ATTACH, DATA_WEIGHT, DIVIDE_BY, GPU_BUFFER_LIMIT, PRIVATE_DATA
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError
 from atoll.launcher.environment import gpus_of
 from atoll.launcher.idle.lender import IdleOptions
 from atoll.launcher.options import RunOptions
-from atoll.learner.data.leases import data_choice_of
+from atoll.learner.data.division import check_division
+from atoll.learner.data.usage import data_choice_of
 from atoll.learner.options import JoinOptions
 from atoll.learner.process.signals import PAUSE_TIMEOUT_S, SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, check_between
@@ -62,6 +63,10 @@ class Run(RunOptions, IdleOptions, OutputOptions):
     data_weight: float | None = advanced(
         "With --private-data: weight of each learner here, relative to the others, such as its number of samples. Give "
         "it on all sites or on none."
+    )
+    divide_by: str | None = advanced(
+        "How the sites divide a stream that Atoll does not know: batches, rows or seed. Pass this on every site. "
+        "Default: batches."
     )
     stage: int = advanced(
         "If the command trains several times: which call of train() or fit() joins the run. Each learner runs the "
@@ -116,12 +121,14 @@ class Run(RunOptions, IdleOptions, OutputOptions):
             raise ConfigError(f"data_weight={self.data_weight:g} is for private data; add --private-data, or omit it")
         check_between("stage", self.stage, 1, 1000)
         weight = data_choice_of(not self.private_data, self.data_weight).weight
+        check_division("divide_by", self.divide_by)
         JoinOptions(gpu_buffer_limit=self.gpu_buffer_limit or "auto").check()
         variables = {
             GPU_BUFFER_LIMIT: self.gpu_buffer_limit or "",
             ATTACH: "" if self.no_attach else str(self.stage),
             PRIVATE_DATA: "1" if self.private_data else "",
             DATA_WEIGHT: str(weight or ""),
+            DIVIDE_BY: self.divide_by or "",
         }
         if self.shutdown_timeout is not None:
             variables[SHUTDOWN_TIMEOUT] = f"{self.shutdown_timeout:g}"

@@ -9,9 +9,10 @@ ATTACH = "ATOLL_ATTACH"
 """Environment variable with the number of the train() or fit() call that joins the run; usually 1. If it is empty,
 Atoll does not attach to Trainers. `atoll.join` removes it, so that no other Trainer joins a second time."""
 
-# These environment variables carry --private-data, --data-weight and --gpu-buffer-limit.
+# These environment variables carry --private-data, --data-weight, --divide-by and --gpu-buffer-limit.
 PRIVATE_DATA = "ATOLL_PRIVATE_DATA"
 DATA_WEIGHT = "ATOLL_DATA_WEIGHT"
+DIVIDE_BY = "ATOLL_DIVIDE_BY"
 GPU_BUFFER_LIMIT = "ATOLL_GPU_BUFFER_LIMIT"
 
 OWN_GPUS = "ATOLL_OWN_GPUS"

@@ -77,7 +77,7 @@ class BaseLearner:
         """The run's plan when this learner joined: its length, batch, expected sites and purpose."""
         self.progress_at_join = rank.status.progress
         """Progress of the run when this learner joined, from 0 to 1."""
-        self.data_choice = rank.data.choice
+        self.data_choice = rank.data.usage.choice
         """The arguments `shared` and `data_weight` of `join`."""
         self.agent_cost: AgentCost | None = None
         """CPU time of the agent process, once it has ended."""
@@ -100,8 +100,7 @@ class BaseLearner:
 
         It is no failure of this learner: a script that retries may do all its training inside an `except` block.
         """
-        rank.data.seed = lambda: self.data_seed
-        rank.data.epochs = lambda: self.length.epochs
+        rank.data.setup = rank.data.setup._replace(seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         rank.report_hooks += [self._values.add_to, with_notes, self._add_checkpoint_step]
         _learners.add(self)
         _close_all_at_exit()
@@ -215,7 +214,7 @@ class BaseLearner:
                 self._check_accumulation()
                 check_no_early_reader(self._rank.data)
                 report_event(Trained())
-                self._rank.data.decide_privacy()
+                self._rank.data.usage.decide_privacy(is_divided=self._rank.data.reading.is_divided)
         self._error = None
 
     def exchange(
@@ -386,7 +385,7 @@ class BaseLearner:
 
     def _close_after_error(self, error: BaseException) -> None:
         if isinstance(error, Exception) and not isinstance(error, AtollError):
-            self._rank.data.log_open_file()
+            self._rank.data.usage.log_open_file()
         report_end(ending_of_error(error), error)
         self._release(type(error).__name__, reason_of_error(error))
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Protocol, assert_never, cast
 
 from atoll.learner.action_executor import ActionExecutor
-from atoll.learner.data.leases import Leases
+from atoll.learner.data.rank_data import RankData
 from atoll.learner.machine.events import (
     ApplyUpdate,
     Capture,
@@ -94,7 +94,7 @@ class LearnerCore:
         layout: Layout,
         session: SessionId,
         executor: ActionExecutor,
-        data: Leases,
+        data: RankData,
         offline_timeout_ns: int = SYNCER_WAIT_NS,
         *,
         is_local: bool = False,
@@ -157,7 +157,7 @@ class LearnerCore:
         """Handle a step boundary."""
         passes = self._data.take_passes()
         applied = tuple(self.executor.end_updates(self.executor.ready_updates))
-        self.handle(Stepped(tokens, loss, passes, self._data.private, self._data.surplus, decay, applied))
+        self.handle(Stepped(tokens, loss, passes, self._data.usage.is_private, self._data.surplus, decay, applied))
         self.announce_captures()
 
     def announce_captures(self) -> None:
@@ -220,16 +220,16 @@ class LearnerCore:
 
     def _fill_in_fields(self, message: LearnerMessage) -> LearnerMessage:
         """Return the message with the fields that the machine does not track."""
+        usage = self._data.usage
         if isinstance(message, Report | Announce | Leave):
-            data = self._data
-            counters = replace(message.counters, private=data.private, data_weight=data.weight)
+            counters = replace(message.counters, private=usage.is_private, data_weight=usage.weight)
             message = replace(message, counters=counters)
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self.host.timings())
         if isinstance(message, Leave) and self._data.files is not None:
             message = replace(message, read=self._data.files.unconfirmed_offsets())
         if isinstance(message, Report):
-            message = replace(message, uneven=self._data.uneven, draw=self._data.draw)
+            message = replace(message, uneven=usage.is_uneven, draw=usage.draw)
             for hook in self.report_hooks:
                 message = hook(message)
         return message

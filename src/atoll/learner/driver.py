@@ -17,8 +17,9 @@ from atoll.errors import DivergedError, JoinError, NewPlanError, RefusedError, R
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.between_steps import BetweenSteps
 from atoll.learner.core import LearnerCore, ToAgent
-from atoll.learner.data.leases import LeasedData, Leases
+from atoll.learner.data.rank_data import RankData
 from atoll.learner.data.reader_watch import ReaderWatch
+from atoll.learner.data.site_data import LeaderData, setup_of
 from atoll.learner.machine.events import (
     CaptureSeed,
     DataChecked,
@@ -102,7 +103,7 @@ class Rank(Protocol):
     """Micro-batches in each step; None if the script has not stated its batch."""
 
     @property
-    def data(self) -> Leases:
+    def data(self) -> RankData:
         """The rows that this learner reads."""
 
     @property
@@ -139,9 +140,7 @@ class Driver:
         """Copies the model for `rescue`; None if that is impossible."""
         self.interrupt = DeferredInterrupt()
         self.termination = Termination()
-        self.data = LeasedData(self.settings.order_id, self.client)
-        self.data.is_adopted = self.settings.adopt == 1
-        self.data.keeps_range_order = self.settings.keeps_range_order == 1
+        self.data = LeaderData(setup_of(self.settings), self.client)
         self.check_ranks: CheckRanks = no_other_ranks
         self.accumulation: int | None = None
         self.fixed_tokens: int | None = None
@@ -270,23 +269,9 @@ class Driver:
             self._skip_step()
             self._wait(math.inf)
             self.client.flush()
-        self._wait_for_late_rows()
+        self.data.poll()  # This step may have begun a new session, which has no rows yet.
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
-
-    def _wait_for_late_rows(self) -> None:
-        """Wait for a lease that the next step needs, unless the syncer is unreachable."""
-        self.data.poll()  # This step may have begun a new session, which has no rows yet.
-        while self._is_connected_and_training() and self.data.rows.must_wait_for_lease(self.now_ns()):
-            with self.timers.timed(WaitCause.DATA.value):
-                items = self.client.wait(WAKE_S)
-            self._handle_agent_events(items)
-            self._wait(math.inf)
-            self.data.poll()
-
-    def _is_connected_and_training(self) -> bool:
-        is_stopping = self._machine.over or self.termination.deadline_ns is not None or self.interrupt.noted
-        return not is_stopping and not self._user_log.connection.is_offline
 
     def _follow_stop_cost(self) -> None:
         """Adapt the time limit of a stop, and warn if the learner may get less time than it needs."""

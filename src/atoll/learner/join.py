@@ -23,7 +23,7 @@ from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
 from atoll.learner.arguments import SCRIPT_OPTIMIZER, JoinArguments, OptimizerTraits
 from atoll.learner.backend import ModelBackend
-from atoll.learner.data.leases import DataChoice, data_choice_of
+from atoll.learner.data.usage import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
 from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.model_fragments import FastCopies, ModelFragments
@@ -209,7 +209,7 @@ def start_driver(
         executor = attach(connection, timers)
         driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)
         driver.check_ranks = check_ranks
-        driver.data.choice = prepared.data_choice
+        driver.data.usage.choice = prepared.data_choice
         driver.accumulation = prepared.share.accumulation
         driver.resumed_step = prepared.resumed_step
         if prepared.share.recipe is not None and not prepared.options.batch_varies:

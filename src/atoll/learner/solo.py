@@ -41,7 +41,7 @@ class SoloRank:
     """
 
     def __init__(self, arguments: JoinArguments, data: SoloData, all_gather: AllGather) -> None:
-        share = whole_recipe(arguments, data.ranks)
+        share = whole_recipe(arguments, data.setup.ranks)
         if share.length == NO_LENGTH:
             raise ConfigError(f"with {JOIN}={OFF}, no run sets the length; pass steps=, tokens= or epochs= to join")
         _check_resume(arguments, share.length)
@@ -84,7 +84,7 @@ class SoloRank:
 
     def _total_work(self, tokens: int, passes: float) -> tuple[int, float]:
         """Return the tokens of all ranks and the passes of the first, so that all ranks end at the same step."""
-        works = [WORK.unpack(data) for data in self._all_gather(WORK.pack(self.data.rank, tokens, passes))]
+        works = [WORK.unpack(data) for data in self._all_gather(WORK.pack(self.data.setup.rank, tokens, passes))]
         tokens_by_batch: dict[int, int] = {}
         for data_rank, rank_tokens, _ in works:
             tokens_by_batch[data_rank] = max(rank_tokens, tokens_by_batch.get(data_rank, 0))

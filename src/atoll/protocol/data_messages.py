@@ -45,10 +45,14 @@ GROWTHS_MAX = 16
 GOLDEN = (5**0.5 - 1) / 2
 """Multiples of this number, modulo 1, spread evenly. That assigns the samples of a file to its parts."""
 FINGERPRINT_ROWS = 32
+WINDOWS_MAX = 128
 FIELDS_MAX = 16
 FIELD_LENGTH_MAX = 40
 FLOATS = "~"
-"""Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
+"""Prefix of float fields in a data fingerprint. They often come from random augmentation."""
+BY_ROWS = 'if indexing its data set gives its samples, pass by="rows" to learner.batches, or --divide-by rows'
+BY_SEED = 'if the stream is random, or set_epoch shuffles all of it, pass by="seed", or --divide-by seed'
+"""The remedies that name a stream's shortcuts."""
 
 Part = Annotated[int, Meta(le=ROWS_MAX)]
 FieldHashes = tuple[
@@ -115,7 +119,7 @@ class StreamLayout(NamedTuple):
     batch_size: Count
     """Samples in one rank's batch; 0 if the stream makes its own batches."""
     is_one_way: bool = False
-    """Whether a pass cannot be read again, because the stream is random or counts its passes in a hidden place."""
+    """Only in stored runs: whether version 0.11 took the fingerprint from a later start of the stream."""
     batches: Count = 0
     """Length of the loader; 0 if it has none."""
 
@@ -128,20 +132,25 @@ class DataSet(NamedTuple):
     """Name of each field, with a checksum byte for each of a few rows; empty if the learner's data is not compared."""
     order: Count = 0
     """Checksum of a custom sampler's order. Learners with different checksums do not divide the rows."""
-    is_strict: bool = False
-    """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
+    is_strict: bool = True
+    """Whether the learner is refused if its data differs from the run's."""
     is_first: bool = True
     """Whether the script has read no other data set before."""
     layout: StreamLayout | None = None
     """Set for a stream, whose batches are the rows. Its fingerprint then covers its first batches."""
 
-    @property
-    def is_one_way(self) -> bool:
-        return self.layout is not None and self.layout.is_one_way
+
+class StreamWindow(NamedTuple):
+    """[key, first_batch, fingerprint]: some consecutive batches of a stream, which a learner has read or skipped."""
+
+    key: Count
+    """The learner's number for the stream."""
+    first_batch: Count
+    fingerprint: Fingerprint
 
 
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, access, width, dataset, is_indexed_stream]: a listed source."""
+    """[key, names, probes, readers, weight, shuffles, access, width, dataset]: a listed source."""
 
     key: Count
     """The learner's number for the source."""
@@ -158,8 +167,6 @@ class Source(NamedTuple):
     """Number of files that a reader reads at once."""
     dataset: DataSet | None = None
     """None for a source of files."""
-    is_indexed_stream: bool = False
-    """Whether the blocks are the rows of a stream that the run may have divided by batches. False skips that check."""
 
     @classmethod
     def of_dataset(cls, key: int, dataset: DataSet) -> Source:
@@ -173,7 +180,7 @@ class Source(NamedTuple):
 
 
 class LeaseRequest(NamedTuple):
-    """[key, lead_parts, file_samples, epochs, is_trial, wanted_rows]: asks for one reader's next lease."""
+    """[key, lead_parts, file_samples, epochs, is_trial, wanted_rows, first_row]: asks for one reader's next lease."""
 
     key: Count
     """The learner's number for the source."""
@@ -188,6 +195,8 @@ class LeaseRequest(NamedTuple):
     """Whether to lease only a little, from which the reader measures its files."""
     wanted_rows: Count = 0
     """The size of a lease from a data set, while enough of its epoch is left."""
+    first_row: Count = 0
+    """The reader of a stream has passed the batches before this one, and cannot go back."""
 
 
 class UnreadableFile(NamedTuple):
@@ -229,6 +238,10 @@ class DataRequest:
     """Samples that the learner's readers have read in total."""
     unleased_samples: Count = 0
     """Samples that they have read without a lease."""
+    windows: Annotated[tuple[StreamWindow, ...], Meta(max_length=WINDOWS_MAX)] = ()
+    """Batches that the syncer compares with those of other learners."""
+    is_private: bool = False
+    """Whether the learner has data of its own, so that its sources may differ from those of the others."""
 
 
 @dataclass(frozen=True, slots=True)

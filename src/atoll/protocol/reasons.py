@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 OWN_BATCHES = (
     "after atoll.join, loop over learner.batches(loader) or atoll.files(paths), or seed your data with "
-    "learner.data_seed"
+    'learner.data_seed. If the loader is an endless generator, pass by="batches"'
 )
 
 

@@ -7,7 +7,7 @@ import re
 from atoll.common.version import __version__
 from atoll.errors import SAME_VERSION
 
-PROTOCOL_VERSION = 25
+PROTOCOL_VERSION = 26
 RELEASES = {21: "0.9"}
 """By protocol, the releases that do not send their version."""
 OLD_REFUSAL = re.compile(r"speaks protocol \d+, the syncer \d+ \(Atoll (?P<version>[\w.+]+)\)")

@@ -8,12 +8,14 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
+import torch
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
+from atoll.learner.pytorch.data.fingerprint import forked_fingerprint
 from atoll.protocol.data_messages import FileAccess
 from tests.support.corpus import STEP_S, Corpus, IndexedCorpus, repeats, site_of, train
 from tests.support.data_fleet import Fleet, Site
@@ -209,3 +211,28 @@ def test_atoll_files__with_more_sites_than_files__reports_its_repeats(clock) -> 
         site.loops = [atoll.files(["0.bin", "1.bin"])]
         site.step()
     assert "cannot be divided" in fleet.problems[0].cause
+
+
+def test_as_many_files_with_other_content__are_refused(clock) -> None:
+    fleet = Fleet(2)
+    train([site_of(fleet, [Corpus("ours", range(12), 400)])], 10, clock)
+    with pytest.raises(ConfigError, match=r"s1 has other data than learner s0; .*--private-data"):
+        site_of(fleet, [Corpus("theirs", range(12), 400)]).step()
+
+
+@pytest.mark.parametrize("is_bare", [False, True], ids=["batches", "bare sampler"])
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
+def test_two_loops_with_as_many_other_rows__are_refused(is_bare: bool, dtype: torch.dtype) -> None:
+    def start(seed: int) -> None:
+        rows = torch.randint(1000, (4000, 8), generator=torch.Generator().manual_seed(seed)).to(dtype)
+        site = Site(fleet, lambda: DataLoader(rows, 8, shuffle=True))
+        if is_bare:
+            site.loops = [iter(DataLoader(rows, 8, sampler=atoll.Sampler(rows)))]
+        site.step()
+
+    fleet = Fleet(3)
+    fleet.setup = {"fingerprint": forked_fingerprint}
+    start(seed=0)
+    start(seed=0)
+    with pytest.raises(ConfigError, match=r"s2 has other data than learner s0 .*--private-data"):
+        start(seed=1)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from functools import partial
+from collections import Counter
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any
@@ -17,12 +17,14 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data.leases import Answers, FollowerData, LeasedData, Leases
+from atoll.learner.data.leases import Leases, ReaderSetup
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.machine.lease_requests import REPEAT_NS
+from atoll.learner.data.site_data import Answers, FollowerData, LeaderData
+from atoll.learner.machine.lease_requests import REPEAT_NS, UNREACHABLE_NS
 from atoll.learner.machine.shared_rows import SharedRows
-from atoll.protocol.data_messages import ONLY_BLOCK, DataGranted, Piece
-from tests.support.data_fleet import Fleet, Site
+from atoll.protocol.data_messages import ONLY_BLOCK, DataGranted, DataSet, Piece
+from tests.support.corpus import STEP_S, train
+from tests.support.data_fleet import WAIT_S, Fleet, Site
 from tests.support.fixed_leases import ROWS, STEP_NS, Reader
 
 
@@ -57,7 +59,7 @@ def test_read__is_what_the_loop_received__not_what_the_loader_holds_ready(worker
         reader.step()
     assert seen == rows_at(0, 200, ROWS, "r").tolist()
     assert reader.read == (200, 0)
-    assert reader.drawn == 200 + 2 * 10 * workers
+    assert reader.rows.drawn == 200 + 2 * 10 * workers
     again = next(iter(loader_of(reader, num_workers=workers)))
     assert again.tolist() == rows_at(200, 210, ROWS, "r").tolist(), "a new pass goes on where the loop was"
 
@@ -116,11 +118,10 @@ def granted(number: int, start: int, stop: int) -> DataGranted:
 
 
 def test_request__comes_before_the_rows_end__and_again_if_nobody_answers() -> None:
-    reader = Reader()
-    reader.wait_for_rows = lambda: None
+    reader = Reader(leased=[])
     assert reader.next_request(0) is None, "this learner shares no data"
+    feed = reader.open_rows(DataSet(ROWS), is_uneven=False)
     reader.rows.first_rows = 64
-    reader.share(ROWS)
     first = reader.next_request(0)
     [want] = first.wants
     assert (first.number, want.wanted_rows, want.lead_parts) == (1, 64, 1)
@@ -128,16 +129,16 @@ def test_request__comes_before_the_rows_end__and_again_if_nobody_answers() -> No
     assert reader.next_request(REPEAT_NS) == first
     reader.receive(granted(1, 0, 64))
     reader.receive(granted(1, 0, 64))
-    index = reader.rows.begin_pass()
-    for step in range(1, 5):
-        index += 8
-        assert reader.rows.at(index - 1).stop == 64
-        reader.rows.record_step(index, step * STEP_NS)
+    positions = feed.positions()
+    for step in range(4):
+        assert list(islice(positions, 8)) == list(range(8 * step, 8 * step + 8))
+        feed.report_drawn()
+        reader.step()
     second = reader.next_request(5 * STEP_NS)
     [want] = second.wants
     assert (second.number, want.lead_parts, want.wanted_rows) == (2, 40, 4800), "half a second and a minute of work"
     assert [piece.offset for piece in second.read] == [32]
-    assert reader.rows.at(64).start >= ROWS // 2, "an answer that comes twice counts once"
+    assert next(islice(positions, 32, None)) >= ROWS // 2, "an answer that comes twice counts once"
 
 
 def test_new_session__drops_the_old_lease__because_the_run_leases_it_again() -> None:
@@ -158,8 +159,7 @@ def test_new_session__drops_the_old_lease__because_the_run_leases_it_again() -> 
 def test_learners_that_are_offline_together__read_different_rows() -> None:
     found = []
     for start in range(0, 4000, 1000):
-        reader = Reader()
-        reader.wait_for_rows = partial(reader.lease, range(start, start + 1000))
+        reader = Reader([range(start, start + 1000)])
         found += islice(atoll_sampler(reader, 10**6), 5000)
     assert len(set(found)) == len(found)
 
@@ -172,29 +172,59 @@ def test_sampler__without_rows__says_so() -> None:
 def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_said() -> None:
     fleet = Fleet(2)
     Site(fleet, lambda: DataLoader(range(300), 10)).step()
-    with pytest.raises(ConfigError, match="s1 has 400 rows of data, but learner s0 has 300"):
+    with pytest.raises(ConfigError, match=r"s1 has other data than learner s0 \(400 rows instead of 300\)"):
         Site(fleet, lambda: DataLoader(range(400), 10)).step()
-
-
-PREFETCH_MISS = pytest.mark.xfail(strict=True, raises=AssertionError, reason="its workers outrun its first lease")
 
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(("epoch_steps", "batch_size"), [(40, 32), (200, 256)])
-@pytest.mark.parametrize("is_bare", [False, pytest.param(True, marks=PREFETCH_MISS)], ids=["batches", "bare"])
-def test_sampler__behind_workers__draws_only_leased_rows(epoch_steps: int, batch_size: int, is_bare: bool) -> None:
+@pytest.mark.parametrize(("is_bare", "ranks", "peers"), [(False, 1, 1), (True, 1, 1), (True, 3, 1), (True, 1, 2)])
+def test_sampler__behind_workers__draws_only_leased_rows(epoch_steps, batch_size, is_bare, ranks, peers) -> None:
     fleet = Fleet(2)
     Site(fleet, list)  # It reads nothing, but halves the other site's leases.
-    site = Site(fleet, list)
-    rows = 2 * epoch_steps * batch_size
-    sampler = atoll_sampler(site.leader, rows)
-    loader = DataLoader(range(rows), batch_size, sampler=sampler, num_workers=1, prefetch_factor=8)
-    site.read(lambda: loader)
+    site = Site(fleet, list, ranks, peers)
+    rows = 2 * epoch_steps * batch_size * ranks
+    loaders = [
+        DataLoader(range(rows), batch_size, sampler=atoll_sampler(data, rows), num_workers=1, prefetch_factor=8)
+        for data in site.ranks
+    ]
+    site.read(iter(loaders).__next__)
     if is_bare:
-        site.loops = [(batch for batch in loader)]
-    site.rows(steps=20)
+        site.loops = [(batch for batch in loader) for loader in loaders]
+    trained = site.rows(steps=20)
     site.close()
     assert site.leader.requests.unleased_samples == 0
+    assert set(Counter(trained).values()) == {peers}
+
+
+def bare_site(fleet: Fleet, batch_sizes: list[int], rows: int) -> Site:
+    """Return a site whose ranks loop directly over loaders with these batch sizes."""
+    site = Site(fleet, list, len(batch_sizes))
+    pairs = zip(site.ranks, batch_sizes, strict=True)
+    loaders = [DataLoader(range(rows), size, sampler=atoll_sampler(data, rows)) for data, size in pairs]
+    site.loops = [(batch for batch in loader) for loader in loaders]
+    return site
+
+
+@pytest.mark.usefixtures("clock")
+def test_a_rank_that_draws_far_ahead_of_rank_0__gets_its_leases() -> None:
+    site = bare_site(Fleet(), [4, 3000], rows=100_000)
+    rows = site.rows()
+    assert rows[:4] == rows_at(0, 8, 100_000, "r")[::2].tolist()
+    assert rows[4:] == rows_at(0, 6000, 100_000, "r")[1::2].tolist()
+
+
+def test_ranks__wait_once_in_an_outage__and_still_divide_the_rows(clock) -> None:
+    site = bare_site(Fleet(), [50] * 3, rows=10**6)
+    rows = train([site], 3, clock)
+    site.is_online = False
+    began_s = clock.s
+    rows += train([site], 100, clock)
+    assert clock.s - began_s - 100 * STEP_S <= UNREACHABLE_NS / 1e9 + WAIT_S
+    assert site.leader.requests.unleased_samples > 0
+    site.is_online = True
+    rows += train([site], 100, clock)
+    assert len(set(map(int, rows))) == len(rows)
 
 
 def test_passes_of_one_step__do_not_repeat_the_same_batch() -> None:
@@ -211,8 +241,8 @@ def test_passes_of_one_step__do_not_repeat_the_same_batch() -> None:
 def test_loader_that_prefetches_much_more_than_the_first_lease__starts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     reader = Reader(leased=1)
     calls = []
-    at = SharedRows.at
-    monkeypatch.setattr(SharedRows, "at", lambda rows, index: calls.append(index) or at(rows, index))
+    at = SharedRows.segment_from
+    monkeypatch.setattr(SharedRows, "segment_from", lambda rows, index: calls.append(index) or at(rows, index))
     list(islice(atoll_sampler(reader), 50 * ROWS))
     assert len(calls) < 200
 
@@ -237,19 +267,19 @@ def test_two_data_sets_at_once__are_an_error_that_says_so() -> None:
 
 
 def test_ranks__begin_a_new_session_at_the_same_row() -> None:
-    leader = LeasedData("r", SimpleNamespace(lock=threading.RLock(), send=lambda _: None))  # type: ignore[arg-type]
+    leader = LeaderData(ReaderSetup(), SimpleNamespace(lock=threading.RLock(), send=lambda _: None))
     leader.send_first = lambda *_: None
-    leader.wait_for_rows = leader.poll
-    follower = FollowerData("r", 1, 2, lambda: (Answers(), ROWS))
+    leader._wait_for_first_leases = lambda *_: leader.poll()
+    follower = FollowerData(ReaderSetup(rank=1, ranks=2), lambda: (Answers(), ROWS))
     for leases in (leader, follower):
-        leases.share(ROWS)
+        leases.open_rows(DataSet(ROWS), is_uneven=False)
     leader.receive(granted(1, 0, 100))
     follower.follow(leader.take_answers())
-    leader.drawn = 20
-    follower.drawn = 30
+    leader.rows.drawn = 20
+    follower.rows.drawn = 30
     leader.begin_session()
     leader.poll()
     leader.receive(granted(1, 500, 600))
     follower.follow(leader.take_answers())
     for leases in (leader, follower):
-        assert [leases.rows.at(index) for index in (0, 20)] == [range(20), range(500, 600)]
+        assert [leases.rows.segment_from(index).positions for index in (0, 20)] == [range(20), range(500, 600)]

@@ -297,7 +297,7 @@ def test_ranks_that_share_batches__stay_in_step(damaged_ranks, offset, unequal_s
 def test_a_script_that_reads_its_own_files__has_the_last_one_named(clock, caplog) -> None:
     site = Site(Fleet(), list)
     path = next(atoll.files([f"web/{number}.bin" for number in range(5)]))
-    site.leader.log_open_file()
+    site.leader.usage.log_open_file()
     assert path in caplog.text
 
 

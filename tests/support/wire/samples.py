@@ -20,6 +20,7 @@ from atoll.protocol.data_messages import (
     LeaseRequest,
     Piece,
     Source,
+    StreamWindow,
     UnreadableFile,
 )
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
@@ -93,6 +94,7 @@ EXAMPLES: tuple[Any, ...] = (
         (PIECE,),
         (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25), Source.of_dataset(1, DataSet(10_000, (("ids", b"rows"),)))),
         (UnreadableFile(0, 5, "web/13.tar", "ReadError: empty file", is_damaged=True),),
+        windows=(StreamWindow(1, 16, (("ids", b"rows"),)),),
     ),
     DataGranted(2, ((PIECE,), ()), growth=(Growth(0, 9000, 64),)),
     core.Replaced("a newer session has this name"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -18,7 +19,7 @@ from atoll.protocol.data_messages import (
     joined_names,
 )
 from atoll.protocol.fingerprint_rows import fingerprint_rows
-from atoll.protocol.messages import Advice, Leave, Refuse, Timings
+from atoll.protocol.messages import Leave, Refuse, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import LeaseLine, NoticeLine, ReadLine
@@ -155,7 +156,7 @@ def test_data_sets_of_different_length__are_refused__and_both_learners_named() -
     ask(bench, "a", 1)
     assert ask(bench, "b", 1, rows=980) == []
     fault = answer_to(bench, "b").fault
-    assert "learner b has 980 rows of data, but learner a has 4,000" in fault
+    assert "learner b has other data than learner a (980 rows instead of 4,000)" in fault
     assert [line.text for line in bench.written(NoticeLine)] == [fault]
 
 
@@ -164,22 +165,12 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
     fingerprints = {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0), "c": (1, 2, 3, 0), "d": ()}
     for name, fingerprint in fingerprints.items():
         bench.join(name)
-        ask(bench, name, 1, fingerprint=(("ids", bytes(fingerprint)),), is_strict=True)
+        ask(bench, name, 1, fingerprint=(("ids", bytes(fingerprint)),))
     faults = {name: answer_to(bench, name).fault for name in fingerprints}
     assert faults.pop("b").startswith(
-        "learner b has other data than learner a in 2 of 4 rows (field 'ids'); give all learners"
+        "learner b has other data than learner a (2 of 4 compared rows differ in field 'ids'); give all learners"
     )
     assert set(faults.values()) == {""}
-
-
-def test_data_set__with_other_rows__is_named_to_the_operator_and_both_sites__if_it_is_not_strict() -> None:
-    bench = two()
-    for name, fingerprint in {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0)}.items():
-        assert ask(bench, name, 1, fingerprint=(("ids", bytes(fingerprint)),))
-    [advice] = bench.sent_to("b", Advice)
-    assert bench.sent_to("a", Advice) == [advice]
-    assert advice.text.startswith("learner b has other data than learner a in 2 of 4 rows")
-    assert advice.text in [line.text for line in bench.written(NoticeLine)]
 
 
 def test_data_set__with_fewer_rows_than_learners__goes_round() -> None:
@@ -268,7 +259,7 @@ def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads
     back(bench, "a")
     back(bench, "b")
     ask(bench, "b", 1, rows=700)
-    assert "learner a has 4,000" in answer_to(bench, "b").fault
+    assert "700 rows instead of 4,000" in answer_to(bench, "b").fault
 
 
 def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() -> None:
@@ -279,33 +270,56 @@ def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() 
     assert "learner c and learner a order their data differently, so some rows will repeat" in notice.text
 
 
-def test_data_set__with_a_few_more_rows__is_accepted_with_a_notice__and_the_epoch_goes_on() -> None:
+def is_refused(bench: Bench, name: str, content: str, field: str = "ids", **fields: Any) -> bool:
+    return not ask(bench, name, 1, fingerprint=((field, content.encode()),), **fields)
+
+
+def training_run() -> Bench:
+    """Return a run past its first slot, in which `a` and `b` read the same rows."""
     bench = two()
-    [first] = ask(bench, "a", 1)
-    assert ask(bench, "b", 1, rows=ROWS + 3)[0].start == first.stop
-    assert ask(bench, "a", 2)[0].stop < ROWS
-    [notice] = bench.written(NoticeLine)
-    assert "num_proc" in notice.text
-
-
-def test_other_rows__do_not_lock_out_a_replacement() -> None:
-    bench = two()
-
-    def is_refused(name: str) -> bool:
-        return not ask(bench, name, 1, fingerprint=(("ids", name.encode()),), is_strict=True)
-
-    assert [is_refused("a"), is_refused("b")] == [False, True]
-    leave(bench, "b", 0)
+    assert not is_refused(bench, "a", "old")
+    assert not is_refused(bench, "b", "old")
     for steps in range(1, 9):
-        bench.report("a", steps)
+        for name in "ab":
+            bench.report(name, steps)
         bench.pass_ns(S)
-    bench.join("c")
-    assert not is_refused("c")
-    assert "learner c has other data" in bench.sent_to("c", Advice)[-1].text
+    return bench
 
 
-def test_other_floats__get_only_a_warning() -> None:
+@pytest.mark.parametrize("difference", [{"content": "new"}, {"content": "old", "rows": ROWS + 3}], ids=["rows", "len"])
+@pytest.mark.parametrize("restarts_syncer", [False, True])
+def test_a_further_site__with_other_data__is_refused_at_any_time(difference: dict, restarts_syncer: bool) -> None:
+    bench = training_run()
+    if restarts_syncer:
+        restarted(bench)
+        back(bench, "a")
+        back(bench, "b")
+    for _ in range(2):
+        bench.join("c")
+        assert is_refused(bench, "c", **difference)
+        assert "--private-data" in answer_to(bench, "c").fault
+        leave(bench, "c", 0)
+
+
+@pytest.mark.parametrize("new_name", ["b", "c"])
+def test_sites_that_restart_one_by_one__may_change_the_data(new_name: str) -> None:
+    bench = training_run()
+    leave(bench, "b", 8)
+    bench.join(new_name)
+    assert not is_refused(bench, new_name, "new")
+    bench.join("further")
+    assert not is_refused(bench, "further", "new")
+
+
+def test_other_floats__are_other_data__unless_the_script_skips_the_check() -> None:
     bench = two()
-    for name in "ab":
-        assert ask(bench, name, 1, fingerprint=(("~latents", name.encode()),), is_strict=True)
-    assert bench.sent_to("b", Advice)
+    assert [is_refused(bench, name, name, "~latents") for name in "ab"] == [False, True]
+    bench.join("c")
+    assert ask(bench, "c", 1, is_strict=False)
+
+
+def test_private_data__is_not_compared() -> None:
+    bench = two()
+    for name, rows in (("a", ROWS), ("b", 700)):
+        bench.receive_from(name, replace(rows_request(1, rows), is_private=True))
+        assert answer_to(bench, name).leases

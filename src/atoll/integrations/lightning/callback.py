@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import atoll
-from atoll.common.script_state import own_folder
+from atoll.common.script_state import own_folder, shares_data
 from atoll.errors import ConfigError
 from atoll.integrations.lightning.forks import load_parents_optimizers
 from atoll.learner.data.streams import batch_count
@@ -156,6 +156,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             # Drop the timers' saved state. With the last job's elapsed time, this job would stop at once.
             for timer in _timers(trainer):
                 checkpoint.get("callbacks", {}).pop(timer.state_key, None)
+            if shares_data() and self._arguments.get("shared") is not False:  # The run has the loaders' position.
+                checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).pop("combined_loader", None)
             wrap(trainer._checkpoint_connector, "restore_training_state", partial(self._restore_loops, trainer))
 
     def _restore_loops(self, trainer: Any, restore: Callable[[], None]) -> None:

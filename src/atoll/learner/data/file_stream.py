@@ -3,32 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import zlib
-from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from atoll.errors import ConfigError, DataUnreachableError
 from atoll.learner.api import running_learners
 from atoll.learner.data.feed import Feed
-from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
 from atoll.learner.data.file_reader import FileReader
-from atoll.learner.data.leases import Leases, newest_leases
+from atoll.learner.data.leases import FileLeases, Leases, NamedSource, Readers, newest_leases
 from atoll.learner.data.plain import SoloData, own_positions, place_of_process, single_pass
-from atoll.learner.data.read_errors import public_label, unreadable_source
+from atoll.learner.data.read_errors import public_label
 from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice, names_of
 from atoll.learner.data.unleased_parts import SourceOrder, UnleasedParts
-from atoll.learner.machine.lease_requests import FeedId
 from atoll.protocol.data_messages import (
     FILES_MAX,
     PIECES_MAX,
-    PROBES_MAX,
     SOURCES_MAX,
     FileAccess,
-    Source,
-    joined_names,
 )
 
 Item = TypeVar("Item")
@@ -77,17 +72,10 @@ def _is_running(pid: int) -> bool:
 
 
 @runtime_checkable
-class Files(Protocol):
+class Files(Readers, Protocol):
     """A loader whose sources can be leased."""
 
     sources: Sequence[FileSource]
-    rank: int
-    """Position of this process among the learner's ranks that read different data."""
-    ranks: int
-    workers: int
-    """Processes of this rank that read; at least 1."""
-    prefetched: int
-    """Batches that these processes hold ready."""
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
         """Return the loader, with `inputs` in place of its sources."""
@@ -133,8 +121,6 @@ class LeasedStream:
         self.length = length
         self.names = [names_of(source.labels) for source in files.sources]
         """For each source, the hashes of its files' names."""
-        self.is_indexed_stream = False
-        """See `Source.is_indexed_stream`."""
         self._given_length = length
         self._files = files
         self._seed = seed
@@ -145,25 +131,22 @@ class LeasedStream:
         self.batches = self._batches_of_all_sessions()
 
     def _batches_of_all_sessions(self) -> Generator[Any, None, None]:
-        """Yield batches, and begin again with new leases whenever `Leases.restarts` changes."""
-        while True:
-            restarts = self._leases.restarts
-            keys = [next(self._leases.keys) for _ in self.names]
-            try:
-                readers = self._open(keys)
-                yield from self._batches_until_restart(readers, restarts)
-            finally:
-                self._leases.close_files(keys)
+        """Yield batches, and begin again whenever the leases are stale."""
+        for start in itertools.count():
+            opened = self._leases.open_files(self._named_sources(), self._files, is_uneven=not is_fair(self._files))
+            with contextlib.closing(opened):
+                yield from self._batches_until_stale(opened, start)
 
-    def _batches_until_restart(self, readers: list[list[FileReader]], restarts: int) -> Iterator[Any]:
-        inputs = Inputs(readers, self._leases.serve_waiting_readers)
-        batches = iter(self._files.batches(inputs, self._seed_of(restarts)))
+    def _batches_until_stale(self, opened: FileLeases, start: int) -> Iterator[Any]:
+        readers = [self._readers_of(index, feeds, start) for index, feeds in enumerate(opened.feeds)]
+        inputs = Inputs(readers, opened.serve)
+        batches = iter(self._files.batches(inputs, self._seed_of(start)))
         with contextlib.closing(inputs):  # This happens first. The loader ends when `batches` is dropped.
             for count, batch in enumerate(batches, 1):
-                self._leases.own_stream_batches = self._estimated_length(readers[self._main_source], count)
-                self.length = self._given_length or self._leases.stream_batches
+                length = opened.agree_on_length(self._estimated_length(readers[self._main_source], count))
+                self.length = self._given_length or length
                 yield batch
-                if self._leases.restarts != restarts:
+                if opened.is_stale():
                     return
         raise ConfigError("the loader has ended although its files are repeated; remove any limit on its length")
 
@@ -184,85 +167,32 @@ class LeasedStream:
         """Return the run's epochs, rounded up. FILES_MAX only serves to make an infinite number finite."""
         return math.ceil(min(self._epochs(), FILES_MAX))
 
-    def _open(self, keys: list[int]) -> list[list[FileReader]]:
-        """Return the readers of each source, with their first leases."""
-        self._leases.uneven = not is_fair(self._files)
-        readers = [self._open_source(index, key) for index, key in enumerate(keys)]
-        name_sums = [sum(names) for names in self.names]
-        self._leases.wait_for_files(keys, checksum=zlib.crc32(repr(name_sums).encode()))
-        return readers
+    def _named_sources(self) -> list[NamedSource]:
+        setup = self._leases.setup
+        named = []
+        for index, source in enumerate(self._files.sources):
+            if isinstance(source, IndexedSource) and setup.is_adopted and not setup.keeps_range_order:
+                source.order_id = setup.order_id
+            epochs = self._whole_epochs if index == self._main_source else lambda: 0
+            named.append(NamedSource(source, self.names[index], epochs))
+        return named
 
-    def _open_source(self, index: int, key: int) -> list[FileReader]:
-        """Ask for the first leases of a source, and return its reader for each worker."""
-        files = self._files
-        source = files.sources[index]
-        indices = {name: file for file, name in enumerate(self.names[index])}
-        epochs = self._whole_epochs if index == self._main_source else lambda: 0
-        readers = files.ranks * files.workers
-        if isinstance(source, IndexedSource) and self._leases.is_adopted and not self._leases.keeps_range_order:
-            source.order_id = self._leases.order_id
-        if self._leases.files is not None:
-            description = _describe(key, source, indices, readers)._replace(is_indexed_stream=self.is_indexed_stream)
-            with self._leases.lock:
-                self._leases.files.open(description, epochs)
-                self._leases.unreadable.open(key, source, self.names[index])
-        feeds = [self._new_feed(key, worker, indices, counts_epochs=epochs() > 0) for worker in range(files.workers)]
+    def _readers_of(self, index: int, feeds: list[Feed], start: int) -> list[FileReader]:
+        """Return the reader of one source for each worker."""
+        source = self._files.sources[index]
         return [
-            FileReader(source, feed, self._seed_of(key, worker), self._unleased_parts(index, worker))
+            FileReader(source, feed, self._seed_of(start, index, worker), self._unleased_parts(index, worker))
             for worker, feed in enumerate(feeds)
         ]
 
     def _unleased_parts(self, index: int, worker: int) -> UnleasedParts:
         files = self._files
         source = files.sources[index]
-        order = SourceOrder(self.names[index], self._leases.order_id, source.shuffles or self._leases.is_adopted)
+        setup = self._leases.setup
+        order = SourceOrder(self.names[index], setup.order_id, source.shuffles or setup.is_adopted)
         reader = files.rank * files.workers + worker
         can_divide = source.access is not FileAccess.WHOLE
         return UnleasedParts(order, reader, files.ranks * files.workers, can_divide=can_divide)
-
-    def _new_feed(self, key: int, worker: int, indices: dict[int, int], *, counts_epochs: bool) -> Feed:
-        files = self._files
-        feed = Feed(len(indices))
-        lead_steps = LEAD_STEPS * files.workers  # Workers take turns, so each of n serves only every n-th step.
-        history = deque([0.0], maxlen=files.prefetched + 1)
-        feed_id = FeedId(key, files.rank * files.workers + worker)
-        own = OwnFeed(
-            feed=feed,
-            files=indices,
-            lead_steps=lead_steps,
-            first_step=self._leases.steps,
-            counts_epochs=counts_epochs,
-            read_files=history,
-        )
-        with self._leases.lock:
-            self._leases.feeds.add(feed_id, own)
-        return feed
-
-
-def _describe(key: int, source: FileSource, indices: dict[int, int], readers: int) -> Source:
-    names = joined_names(list(indices))
-    probes = _probe(source, indices)
-    return Source(key, names, probes, readers, source.weight, source.shuffles, source.access, source.width)
-
-
-def _probe(source: FileSource, indices: dict[int, int]) -> tuple[tuple[int, int], ...]:
-    """Return (name, checksum of the first sample) for a few files, by which the syncer recognizes the source.
-
-    These are the first file and those with the lowest hashes, because they are likely to stay if the list changes.
-
-    Raises:
-        DataError: None of these files can be read. File names alone might match a different source.
-    """
-    first = min(indices, key=lambda name: source.labels[indices[name]])
-    names = sorted({first, *sorted(indices)[: PROBES_MAX - 1]})
-    checksums = {}
-    for name in names:
-        try:
-            checksums[name] = source.checksum(indices[name])
-        except Exception as error:  # The reader that leases this file reports it.
-            if name == names[-1] and not checksums:
-                raise unreadable_source(source.labels[indices[name]], error) from error
-    return tuple((name, checksum) for name, checksum in checksums.items() if checksum is not None)
 
 
 class _Paths(FileSource):
@@ -308,7 +238,7 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     without a learner, such as an evaluation script, the ranks divide one pass over the files.
 
     Raises:
-        ConfigError: The list is too long, or at the start of a run, another learner's has another length.
+        ConfigError: The list is too long, or the other learners have other files.
         DataUnreachableError: The list is empty, as when its disk is not mounted.
     """
     if len(paths) == 0:
@@ -319,7 +249,7 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     if leases is None:
         positions = single_pass(iter(own_positions(len(paths), *place_of_process())))
     elif isinstance(leases, SoloData):
-        own = own_positions(len(paths), leases.rank, leases.ranks)
+        own = own_positions(len(paths), leases.setup.rank, leases.setup.ranks)
         positions = leases.endless(own, lambda positions, _: positions)
     else:
         yield from _leased_paths(paths, leases)
@@ -329,10 +259,10 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
 
 
 def _leased_paths(paths: Sequence[Item], leases: Leases) -> Iterator[Item]:
-    with contextlib.closing(leased_batches(_Paths(paths, leases.rank, leases.ranks))) as leased:
+    with contextlib.closing(leased_batches(_Paths(paths, leases.setup.rank, leases.setup.ranks))) as leased:
         for path in leased:
             if isinstance(path, str | os.PathLike):
-                leases.script_file = public_label(str(path))
+                leases.report_file(public_label(str(path)))
             yield path
 
 
@@ -343,4 +273,4 @@ def leased_batches(files: Files) -> Generator[Any, None, None]:
     with contextlib.ExitStack() as stack:
         for learner in running_learners():
             stack.enter_context(learner.record_errors())
-        yield from LeasedStream(files, files, 0, leases.seed(), leases, leases.epochs).batches
+        yield from LeasedStream(files, files, 0, leases.setup.seed(), leases, leases.setup.epochs).batches

@@ -11,28 +11,27 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 
 from atoll.errors import ConfigError
-from atoll.learner.data.leases import Leases
+from atoll.learner.data.leases import Leases, ReaderSetup, Reading, activate
+from atoll.learner.data.rank_data import RankData
 
 _open_passes: set[object] = set()
 """One entry for each pass that has begun without a learner, and has not ended."""
 
 
-class SoloData(Leases):
+class SoloData(RankData):
     """The data of a script that trains alone. It leases nothing, and only counts passes."""
 
     def __init__(self, *, rank: int, ranks: int) -> None:
-        super().__init__()
-        self.rank = rank
-        self.ranks = ranks
+        super().__init__(ReaderSetup(rank=rank, ranks=ranks))
         self.first_pass = 0.0
         """Position at which a new reader begins, in passes over their data."""
         self._has_reader = False
         self._reader_passes = 0.0
-        self.activate()
+        activate(self)
 
     @property
-    def is_divided(self) -> bool:
-        return self._has_reader
+    def reading(self) -> Reading:
+        return Reading(has_files=False, has_rows=self._has_reader, drawn_rows=0)
 
     def endless(self, own: range, items_at: Callable[[range, int], Iterable[int]]) -> Iterator[int]:
         """Yield `items_at(positions, epoch)` for each epoch. An item counts as read when the next one is drawn."""
@@ -46,7 +45,7 @@ class SoloData(Leases):
             positions = own
 
     def take_passes(self) -> float:
-        passes = self._reader_passes if self.loader_passes is None else super().take_passes()
+        passes = self._reader_passes if self.usage.loader_passes is None else super().take_passes()
         self._reader_passes = 0.0
         return passes
 
@@ -68,7 +67,7 @@ def single_pass(items: Iterator[int]) -> Iterator[int]:
 
 def check_no_early_reader(data: Leases) -> None:
     """Raise ConfigError if a learner trains on a pass that began before it joined. Every site would read the same."""
-    if _open_passes and not data.is_divided:
+    if _open_passes and not data.reading.is_divided:
         raise ConfigError(
             "the script began to read atoll.files or atoll.Sampler before atoll.join, so the run cannot divide its "
             "data; draw the first batch after join"

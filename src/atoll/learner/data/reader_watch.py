@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from atoll.learner.data.leases import Leases
+from atoll.learner.data.rank_data import RankData
 
 POLL_S = 0.02
 IDLE_POLL_S = 0.25
@@ -14,8 +14,8 @@ IDLE_POLL_S = 0.25
 class ReaderWatch:
     """A thread in each rank that serves its loader's workers. On rank 0, it also serves the other ranks."""
 
-    def __init__(self, leases: Leases) -> None:
-        self._leases = leases
+    def __init__(self, data: RankData) -> None:
+        self._data = data
         self._is_stopped = threading.Event()
         self._error: Exception | None = None
 
@@ -24,9 +24,9 @@ class ReaderWatch:
 
     def stop(self) -> None:
         """End the thread's work, and let no reader wait any longer."""
-        with self._leases.lock:
+        with self._data.lock:
             self._is_stopped.set()
-            self._leases.feeds.close_all()
+            self._data.feeds.close_all()
 
     def raise_errors(self) -> None:
         """Raise any exception of the thread."""
@@ -34,10 +34,10 @@ class ReaderWatch:
             raise self._error
 
     def _run(self) -> None:
-        feeds = self._leases.feeds
+        feeds = self._data.feeds
         while not self._is_stopped.wait(POLL_S if feeds.feeds else IDLE_POLL_S):
             try:
-                self._leases.serve_waiting_readers()
+                self._data.serve_waiting_readers()
             except Exception as error:
                 self._error = error
                 feeds.close_all()  # Otherwise the step would never end, and nobody would see the error.

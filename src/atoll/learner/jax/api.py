@@ -252,7 +252,7 @@ def _host_number(value: Any) -> float:
 
 def _start_solo(arguments: JoinArguments) -> SoloRank:
     data = SoloData(rank=jax.process_index(), ranks=jax.process_count())
-    return SoloRank(arguments, data, all_gather if data.ranks > 1 else lambda own: [own])
+    return SoloRank(arguments, data, all_gather if data.setup.ranks > 1 else lambda own: [own])
 
 
 def _start(backend: JaxBackend, arguments: JoinArguments) -> Rank:

@@ -9,12 +9,15 @@ from typing import NamedTuple
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.data_messages import (
     PIECES_MAX,
+    WINDOWS_MAX,
     DataGranted,
     DataRequest,
+    Fingerprint,
     LeaseRequest,
     Piece,
     PieceKey,
     Source,
+    StreamWindow,
     UnreadableFile,
 )
 
@@ -46,6 +49,7 @@ class _PendingRequest:
     wants: list[tuple[FeedId, LeaseRequest]] = field(default_factory=list)
     read: dict[PieceKey, Piece] = field(default_factory=dict)
     returned: list[Piece] = field(default_factory=list)
+    windows: list[StreamWindow] = field(default_factory=list)
     has_new_sources: bool = False
     are_offsets_due: bool = False
 
@@ -62,6 +66,7 @@ class LeaseRequests:
     def __init__(self) -> None:
         self.sources: dict[int, Source] = {}
         """The sources that the learner reads, by their keys."""
+        self.is_private = False
         self.fault: str | None = None
         """Why the syncer does not share the data with this learner."""
         self.unreadable: tuple[UnreadableFile, ...] = ()
@@ -101,6 +106,10 @@ class LeaseRequests:
     def ask(self, feed_id: FeedId, want: LeaseRequest) -> None:
         """Ask for a reader's next lease."""
         self._pending.wants.append((feed_id, want))
+
+    def add_window(self, key: int, first_batch: int, fingerprint: Fingerprint) -> None:
+        """Let the next request carry the fingerprint of some batches of a stream."""
+        self._pending.windows.append(StreamWindow(key, first_batch, fingerprint))
 
     def is_asking(self, key: int) -> bool:
         """Return whether the syncer has yet to answer a reader of this source."""
@@ -169,7 +178,7 @@ class LeaseRequests:
     def _has_news(self) -> bool:
         pending = self._pending
         return (
-            bool(pending.wants or pending.are_offsets_due or pending.returned)
+            bool(pending.wants or pending.are_offsets_due or pending.returned or pending.windows)
             or self.unreadable != self._reported_unreadable
         )
 
@@ -185,6 +194,8 @@ class LeaseRequests:
             unreadable=None if self.unreadable == self._reported_unreadable else self.unreadable,
             samples=self.samples,
             unleased_samples=self.unleased_samples,
+            windows=tuple(pending.windows[-WINDOWS_MAX:]),
+            is_private=self.is_private,
         )
         if pending.has_new_sources:
             message = self._with_sources(message)

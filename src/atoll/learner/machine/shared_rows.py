@@ -4,7 +4,7 @@ The syncer leases ranges of *positions* in the run's shuffled order. A learner j
 *index* counts rows of that stream from 0. With the leases 100-103 and 500-502, index 3 has position 500.
 
 The sampler draws from the stream ahead of the training loop, because data loaders prefetch. Only what the loop has
-received counts as read.
+received counts as read. Rank 0 decides each `RowUpdate`, and all ranks apply them in the same order.
 """
 
 from __future__ import annotations
@@ -12,20 +12,25 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+import msgspec
+
 from atoll.common.state_machine import Average
 from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.data_messages import GOLDEN, DataSet, Fingerprint, Growth, LeaseRequest, Piece, Source, StreamLayout
+from atoll.protocol.data_messages import GOLDEN, DataSet, Growth, LeaseRequest, Piece, Source
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
 LEASE_MIN_NS = SECOND_NS // 2
 """Minimum training time per lease."""
 AVERAGE_RATE = 0.1
+FIRST_ROWS = 1024
+FIRST_BATCHES = 16
+"""Sizes of a lease from a data set and from a stream, while the learner's speed is unknown."""
 
 
-class RowLease(NamedTuple):
-    """A lease of rows, as all ranks receive it."""
+class RowLease(msgspec.Struct, frozen=True, tag=True):
+    """Appends a lease to the stream."""
 
     key: int
     """The learner's number for the data set."""
@@ -33,13 +38,23 @@ class RowLease(NamedTuple):
     growth: tuple[Growth, ...] = ()
 
 
-class NewSession(NamedTuple):
-    """Ends the leases of a session at this index of the stream, so that all ranks switch at the same row."""
+class NoLease(msgspec.Struct, frozen=True, tag=True):
+    """Appends rows without a lease, because the syncer is unreachable."""
+
+    key: int
+    rows: int
+
+
+class NewSession(msgspec.Struct, frozen=True, tag=True):
+    """Ends the leases of a session at this index of the stream."""
 
     stop_index: int
 
 
-class _StreamSegment(NamedTuple):
+RowUpdate = RowLease | NoLease | NewSession
+
+
+class RowSegment(NamedTuple):
     """Consecutive positions in the stream."""
 
     positions: range
@@ -85,76 +100,95 @@ class _LoaderPace:
 class SharedRows:
     """The stream of one learner, over all its sessions."""
 
-    layout: StreamLayout | None = None
-    """Set if the rows are the batches of a stream."""
-
     def __init__(self, requests: LeaseRequests | None = None) -> None:
         self.requests = requests
         """The requests of the current session; None on all ranks but the first."""
-        self.key: int | None = None
+        self.dataset: DataSet | None = None
+        self.key = -1
         """The learner's number for the data set."""
-        self.dataset_rows = 0
-        """Length of the data set; 0 if this learner does not share data."""
-        self.fingerprint: Fingerprint | None = None
-        """Checksums of a few rows, which the syncer compares with those of other learners; None if not computed."""
-        self.strict = False
-        """Whether a different fingerprint is an error instead of a warning."""
-        self.order = 0
-        """Checksum of the order of a custom sampler. The syncer compares it too."""
-        self.loader = 0
+        self.switches = 0
         """How often the script has switched to other data."""
         self.growth: tuple[Growth, ...] = ()
         """The points at which the data set has grown during the run, which change its shuffled order."""
-        self.first_rows = 1
-        """Rows to request while the learner's speed is unknown."""
-        self.first_rows_min = 1
-        """Minimum number of rows in the first lease: enough to fill the loader and to train until the next lease."""
+        self.first_rows = FIRST_ROWS
         self.received = 0
         """Number of rows that the training loop has received, which is also the index of the next one."""
+        self.drawn = 0
+        """Index after the newest row that the sampler has drawn, counted over all ranks."""
+        self.required = 0
+        """Index before which a sampler needs rows now."""
+        self.stop = 0
+        """Index after the last row of the stream."""
         self.sessions = 0
         """How often a new session has replaced the undrawn part of the stream."""
         self._pace = _LoaderPace()
-        self._segments: deque[_StreamSegment] = deque()
+        self._segments: deque[RowSegment] = deque()
         """The stream from index `received` on."""
-        self._stop = 0
-        """Index after the last row of the stream."""
+        self._passed_position = 0
+        """Position after the newest leased row that the loop has received."""
         self._newest_lease_rows = 0
         self._newest_position: int | None = None
         """The start of the newest leased piece."""
         self._unleased_position: int | None = None
         """Position at which reading without a lease continues."""
 
+    @property
+    def length(self) -> int:
+        """Length of the data set; 0 if this learner does not share one."""
+        return 0 if self.dataset is None else self.dataset.rows
+
+    @property
+    def _is_forward_only(self) -> bool:
+        """Whether the rows are the batches of an iterator."""
+        return self.dataset is not None and self.dataset.layout is not None
+
     # ------------------------------------------------------------ the sampler
 
-    def at(self, index: int) -> range:
-        """Return the positions from `index` on, as far as they are consecutive.
+    def open(self, key: int, dataset: DataSet, first_row: int = 0) -> None:
+        """Begin a data set, on all ranks at the same step. The unread rows of an earlier one go to other learners."""
+        if self.requests is not None and self.key in self.requests.sources:
+            self.requests.give_back(piece for _, piece in self._segments if piece is not None)
+            self.requests.close(self.key)
+        if self.dataset is not None:
+            self.switches += 1
+        self.key = key
+        self.dataset = dataset
+        self.first_rows = FIRST_BATCHES if self._is_forward_only else FIRST_ROWS
+        self.growth = ()
+        self._cut_at(self.received)
+        self.drawn = self.received
+        self._pace.drawn = self.received
+        self._passed_position = first_row
+        self._newest_position = None
+        self._unleased_position = None
 
-        If the leases have run out, the stream continues without one, because the syncer is unreachable.
-        """
-        while index >= self._stop:
-            self._extend_without_lease()
-        return self._segment_from(index).positions
+    def require(self, stop_index: int) -> None:
+        """Record that a sampler cannot go on without the rows before this index."""
+        self.required = max(self.required, stop_index)
 
-    def is_leased(self, index: int) -> bool:
-        """Return whether a row that `at` has returned belongs to a lease."""
-        return self._segment_from(index).piece is not None
+    @property
+    def is_starving(self) -> bool:
+        """Whether a sampler waits for rows."""
+        return self.required > self.stop
 
-    def _segment_from(self, index: int) -> _StreamSegment:
+    def segment_from(self, index: int) -> RowSegment:
+        """Return the positions from `index` on, as far as they are consecutive."""
         offset = index - self.received
         for segment in self._segments:
             if offset < len(segment.positions):
-                return _StreamSegment(segment.positions[offset:], segment.piece)
+                return RowSegment(segment.positions[offset:], segment.piece)
             offset -= len(segment.positions)
-        raise AssertionError(f"row {index} was received before")
+        raise AssertionError(f"row {index} is not in the stream")
 
-    def _extend_without_lease(self) -> None:
-        """Append unleased rows to the stream."""
+    def without_lease(self) -> NoLease:
+        """Return enough rows for a starving sampler. A long queue of its loader fills in a few such calls."""
+        prefetched_rows = self.stop - self.received
+        return NoLease(self.key, max(self.required - self.stop, self._pace.rows_per_step, prefetched_rows))
+
+    def _extend_without_lease(self, count: int) -> None:
         if self._unleased_position is None:
             self._unleased_position = self._distant_position()
-        # Append as many rows as the loader has prefetched, so that a long queue fills in a few calls.
-        prefetched_rows = self._stop - self.received
-        count = max(self._pace.rows_per_step, prefetched_rows)
-        self._append(_StreamSegment(range(self._unleased_position, self._unleased_position + count)))
+        self._append(RowSegment(range(self._unleased_position, self._unleased_position + count)))
         self._unleased_position += count
 
     def _distant_position(self) -> int:
@@ -163,44 +197,43 @@ class SharedRows:
         It is derived from the newest lease, so that learners that are offline together choose different ones.
         """
         newest = self._newest_position or 0
-        rest = self.dataset_rows - newest % self.dataset_rows
+        rest = self.length - newest % self.length
         return newest + int(rest * (1 + newest * GOLDEN % 1) / 2)
 
-    def _append(self, segment: _StreamSegment) -> None:
+    def _append(self, segment: RowSegment) -> None:
         self._segments.append(segment)
-        self._stop += len(segment.positions)
+        self.stop += len(segment.positions)
 
-    def begin_pass(self, prefetched: int | None = None) -> int:
-        """Return the index at which a new pass over the loader begins. The loader has dropped its prefetched rows.
-
-        Args:
-            prefetched: Rows that the loader will prefetch. Default: measured over the first two steps.
-        """
+    def begin_pass(self) -> int:
+        """Return the index at which a new pass over the loader begins. The loader has dropped its prefetched rows."""
         if self._pace.prefetched is None:
             # The last pass was too short to measure. All its rows count as read, or each such pass would repeat them.
             self._count_as_read(self._pace.drawn)
-        self._pace.begin_pass(self.received, prefetched)
+        self._pace.begin_pass(self.received, prefetched=0 if self._is_forward_only else None)
+        self.drawn = self.received
         return self.received
 
     # ------------------------------------------------------------ the training loop
 
-    def record_step(self, drawn: int, now_ns: int) -> None:
-        """Record a step. `drawn` is the index after the newest row that the sampler has drawn."""
-        if drawn == self._pace.drawn:
+    def record_step(self, now_ns: int) -> None:
+        """Count the rows that the loop has received in a step."""
+        if self.drawn == self._pace.drawn:
             return
-        self._pace.record_step(drawn, now_ns)
+        self._pace.record_step(self.drawn, now_ns)
         if self._pace.prefetched is not None:
-            self._count_as_read(drawn - self._pace.prefetched)
+            self._count_as_read(self.drawn - self._pace.prefetched)
 
     def _count_as_read(self, stop_index: int) -> None:
         """Remove the rows before `stop_index` from the stream, and record them for the next request."""
-        while self.received < min(stop_index, self._stop):
+        while self.received < min(stop_index, self.stop):
             positions, piece = self._segments.popleft()
             count = min(stop_index - self.received, len(positions))
             unread = positions[count:]
             if unread:
-                self._segments.appendleft(_StreamSegment(unread, piece))
+                self._segments.appendleft(RowSegment(unread, piece))
             self.received += count
+            if piece is not None:
+                self._passed_position = positions.start + count
             if self.requests is not None:
                 self.requests.count_samples(count, count if piece is None else 0)
             if self.requests is not None and piece is not None:
@@ -211,28 +244,22 @@ class SharedRows:
     def ask_if_low(self) -> None:
         """Ask for a lease once half of the newest one is drawn, or less than a minimal lease is left."""
         requests = self.requests
-        if requests is None or self.key is None or requests.is_asking(self.key):
+        if requests is None or self.dataset is None or requests.is_asking(self.key):
             return
         if self.key not in requests.sources:
-            dataset = DataSet(
-                self.dataset_rows,
-                self.fingerprint or (),
-                self.order,
-                self.strict,
-                not self.loader,
-                self.layout,
-            )
-            requests.open(Source.of_dataset(self.key, dataset))
+            requests.open(Source.of_dataset(self.key, self.dataset._replace(is_first=not self.switches)))
         wanted_rows, min_rows = self._lease_size()
-        if self.waiting or self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows):
-            requests.ask(FeedId(self.key), LeaseRequest(self.key, lead_parts=min_rows, wanted_rows=wanted_rows))
+        is_low = self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows)
+        if is_low or self.is_starving:
+            want = LeaseRequest(self.key, lead_parts=min_rows, wanted_rows=wanted_rows, first_row=self._first_row())
+            requests.ask(FeedId(self.key), want)
 
-    def must_wait_for_lease(self, now_ns: int) -> bool:
-        """Return whether the next step would draw rows without a lease, although one is on its way."""
-        requests = self.requests
-        if requests is None or self.key is None or requests.is_unreachable(now_ns):
-            return False
-        return requests.is_asking(self.key) and self._undrawn_rows() < self._pace.rows_per_step
+    def _first_row(self) -> int:
+        """Return the lowest position that the learner can still read after its present leases."""
+        if not self._is_forward_only:
+            return 0
+        leased_stops = [positions.stop for positions, piece in self._segments if piece is not None]
+        return max([self._passed_position, *leased_stops])
 
     def _undrawn_rows(self) -> int:
         """Return the number of leased rows that the sampler has not drawn yet."""
@@ -247,57 +274,44 @@ class SharedRows:
     def _lease_size(self) -> tuple[int, int]:
         """Return the wanted and the smallest number of rows for a lease."""
         pace = self._pace
+        held_rows = self.required - self.received  # While a loader fills its queue, each lease doubles this.
         if pace.row_ns.value is None:
-            return max(self.first_rows, self.first_rows_min), self.first_rows_min
+            min_rows = max(pace.rows_per_step, held_rows)
+            return max(self.first_rows, min_rows), min_rows
         row_ns = max(pace.row_ns.value, 1)
         rows_until_answer = 2 * pace.rows_per_step + (pace.prefetched or 0)
-        min_rows = max(rows_until_answer, self.first_rows_min // 2, int(LEASE_MIN_NS / row_ns))
+        min_rows = max(rows_until_answer, held_rows, int(LEASE_MIN_NS / row_ns))
         return max(min_rows, int(LEASE_NS / row_ns)), min_rows
 
-    def receive(self, lease: RowLease) -> None:
-        """Append the rows that the syncer has leased to the stream."""
-        if lease.key != self.key:  # This rank has no loader.
-            return
+    def apply(self, update: RowUpdate) -> None:
+        """Change the stream. A rank without a loader ignores new rows."""
+        match update:
+            case RowLease() if update.key == self.key:
+                self._add_lease(update)
+            case NoLease() if update.key == self.key:
+                self._extend_without_lease(update.rows)
+            case NewSession():
+                self._cut_at(update.stop_index)
+                self.sessions += 1
+
+    def _add_lease(self, lease: RowLease) -> None:
         self.growth = lease.growth
         self._newest_lease_rows = sum(len(piece.unread_rows) for piece in lease.pieces)
         for piece in lease.pieces:
-            first = piece.epoch * self.dataset_rows
+            first = piece.epoch * self.length
             positions = range(first + piece.unread_rows.start, first + piece.stop)
-            self._append(_StreamSegment(positions, piece))
+            self._append(RowSegment(positions, piece))
             self._newest_position = positions.start
             self._unleased_position = None
 
-    @property
-    def waiting(self) -> bool:
-        """Whether the first batch must wait, because no rows were ever leased."""
-        return self.key is not None and self._newest_position is None
-
-    def begin_session(self, stop_index: int) -> None:
-        """Drop the old leases from this index on, because the run will lease them again."""
+    def _cut_at(self, stop_index: int) -> None:
+        """Drop the rows from this index on. Those before it lose their lease, because the run leases them again."""
         drawn = self._segments
         missing = max(0, stop_index - self.received)
         self._segments = deque()
-        self._stop = self.received
+        self.stop = self.received
         for positions, _ in drawn:
             kept = positions[:missing]
-            self._append(_StreamSegment(kept))
+            self._append(RowSegment(kept))
             missing -= len(kept)
-        self.sessions += 1
-
-    def switch(self) -> None:
-        """Leave the data set for another one, on all ranks at the same step. Its unread rows go to other learners."""
-        if self.requests is not None and self.key in self.requests.sources:
-            self.requests.give_back(piece for _, piece in self._segments if piece is not None)
-            self.requests.close(self.key)
-        self.loader += 1
-        self.key = None
-        self.dataset_rows = 0
-        self.fingerprint = None
-        self.order = 0
-        self.layout = None
-        self.growth = ()
-        self._segments = deque()
-        self._stop = self.received
-        self._pace.drawn = self.received
-        self._newest_position = None
-        self._unleased_position = None
+        self.required = min(self.required, self.stop)

@@ -12,12 +12,14 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from atoll.learner.arguments import JoinArguments
-from atoll.learner.data.sampler import ONE_AT_A_TIME
+from atoll.learner.data.division import Division, check_division
+from atoll.learner.data.row_feed import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
 from atoll.learner.notes import note, note_waste
 from atoll.learner.pytorch.base import TorchLearner
+from atoll.learner.pytorch.data.fingerprint import forked_fingerprint
 from atoll.learner.pytorch.data.order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.config_values import ConfigValues
@@ -49,6 +51,7 @@ class Learner(TorchLearner):
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
+        rank.data.setup = rank.data.setup._replace(fingerprint=forked_fingerprint)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         self._has_surplus_batch = False
         """Whether `batches` has yielded a batch after the end of the run."""
@@ -98,7 +101,7 @@ class Learner(TorchLearner):
         if self._has_surplus_batch:
             return self._undo_step()
         with self.record_errors():
-            self._local.diagnostics.after_batch(is_divided=self._rank.data.is_divided)
+            self._local.diagnostics.after_batch(is_divided=self._rank.data.reading.is_divided)
             skipped = self._scaler_skips.end_batch(is_reported=bool(skipped))
             if not self._optimizer_steps.ends_step(skipped=skipped):
                 self.accumulate(tokens, loss, metrics)
@@ -167,9 +170,9 @@ class Learner(TorchLearner):
         loader: Iterable[Batch],
         *,
         shared: bool = True,
-        verify: bool | None = None,
+        verify: bool = True,
         accumulation: int = 1,
-        by: str | None = None,
+        by: Division | None = None,
     ) -> Iterator[Batch]:
         """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
 
@@ -178,36 +181,46 @@ class Learner(TorchLearner):
 
         The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
         must have the same data set. They divide the files of a WebDataset or a Hugging Face stream in the same way.
-        With a custom sampler, they all draw the same batches, and divide those. A loop over another loader switches
-        the data, and the run keeps its position in the first.
+        With a custom sampler, they all draw the same batches, and divide those. Any other stream is divided as `by`
+        says. A loop over another loader switches the data, and the run keeps its position in the first.
 
         Args:
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
-            verify: By default, Atoll reads a few rows and warns if they differ from another learner's. True makes a
-                mismatch in integers or text an error at the start of the run. False skips the check, and lets a
-                stream that is divided by batches differ from the run's, with a warning.
+            verify: Set this to False to skip the comparison with the other learners' data, or to begin another stream
+                on purpose.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
-            by: "rows" lets the learners index a stream, if its iterator only draws each row once.
+            by: How to divide a stream that Atoll does not know. Default: `JoinOptions.divide_by`, or else "batches".
+                With "batches", each learner reads the whole stream, and skips the others' batches. With "rows", it
+                reads only its own rows as `dataset[i]`, and never calls the stream's `__iter__`. A dictionary
+                `{dataset: weight, ...}` does the same for a mix of such data sets. With "seed", each learner passes its
+                own seed to `set_epoch`, and some samples repeat.
 
         Raises:
-            ConfigError: At the start of the run, another learner has different data.
+            ConfigError: An argument is invalid, or the other learners have different data.
         """
         check_between("accumulation", accumulation, 1, ACCUMULATION_MAX)
+        check_division("by", by)
         if not self.running:
             yield from self._after_the_run(loader)
             return
         data = self._rank.data
+        data.usage.has_private_loader |= not shared
         epoch = self.epoch
         step_calls_before = self._optimizer_steps.batches
-        passes_before = data.loader_passes
-        switches_before = data.rows.loader
+        passes_before = data.usage.loader_passes
+        switches_before = data.rows.switches
         length = batch_count(loader)
         self._suggest_steps_per_epoch(length // accumulation)
         batches = self._data_order.batches(
-            loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation, by=by
+            loader,
+            shared=shared and data.usage.choice.shared,
+            by_epoch=self._by_epoch,
+            verify=verify is not False,
+            accumulation=accumulation,
+            by=by or self._arguments.options.division,
         )
         with self.record_errors(), contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):
@@ -215,9 +228,9 @@ class Learner(TorchLearner):
                 has_stepped = self._optimizer_steps.batches != step_calls_before
                 if self._by_epoch and count == length and not has_stepped:
                     # A whole pass without a step is a validation, which must not count as training.
-                    if data.rows.loader != switches_before:
+                    if data.rows.switches != switches_before:
                         raise ConfigError(ONE_AT_A_TIME)
-                    data.loader_passes = passes_before
+                    data.usage.loader_passes = passes_before
                     return
                 if not self.running or self._is_epoch_over(epoch, loader):
                     return
@@ -227,7 +240,7 @@ class Learner(TorchLearner):
             return False
         # A generator is read to its end. Otherwise the next epoch's generator would repeat the first batches, and the
         # last batches would never be read.
-        is_own_generator = isinstance(loader, Iterator) and not self._rank.data.is_divided
+        is_own_generator = isinstance(loader, Iterator) and not self._rank.data.reading.is_divided
         return not is_own_generator
 
     def _suggest_steps_per_epoch(self, epoch_steps: int) -> None:

@@ -51,8 +51,8 @@ class SoloLearner(TorchLearner):
 
     def batches(self, loader: Iterable[Batch], **_: Any) -> Iterator[Batch]:
         """Yield one pass over the loader or, in a script without epochs, pass after pass until its end."""
-        data = self._solo.data
-        with divided_among_ranks(loader, data.rank, data.ranks):
+        setup = self._solo.data.setup
+        with divided_among_ranks(loader, setup.rank, setup.ranks):
             while self.running:
                 yield from self._one_pass(loader)
                 if self._by_epoch:
@@ -67,7 +67,7 @@ class SoloLearner(TorchLearner):
                 part.set_epoch(epoch)
         count = 0
         for count, batch in enumerate(loader, 1):
-            self._solo.data.add_passes(1 / length if length else 0.0)
+            self._solo.data.report_batch(1 / length if length else 0.0)
             yield batch
             if not self.running:
                 return
@@ -83,7 +83,7 @@ class SoloLearner(TorchLearner):
 
     def _pass_length(self, loader: Iterable[Batch]) -> int:
         """Return this rank's batches in one pass. The length of `atoll.Sampler` counts the rows of all ranks."""
-        ranks = self._solo.data.ranks if _is_endless(loader) and not counts_own_rank_only(loader) else 1
+        ranks = self._solo.data.setup.ranks if _is_endless(loader) and not counts_own_rank_only(loader) else 1
         return math.ceil(batch_count(loader) / ranks)
 
     def _finish_if_complete(self) -> None:

@@ -10,24 +10,23 @@ from collections.abc import Mapping
 from functools import partial
 
 from atoll.common.thread_pool import in_background
-from atoll.learner.data.leases import FollowerData, LeasedData
-from atoll.learner.machine.shared_files import Assignment, FeedState
+from atoll.learner.data.site_data import Answers, FollowerData, LeaderData, Waiting
 from atoll.learner.ranks.group import send_to_all
 from atoll.learner.ranks.messages import LateLeases, RankSocket, ReadersWait, frame_of
 from atoll.protocol.site_link.frames import LinkLostError
 
 
-def connect_leader(data: LeasedData, links: Mapping[int, RankSocket]) -> None:
+def connect_leader(data: LeaderData, links: Mapping[int, RankSocket]) -> None:
     """Let rank 0 serve the readers of the ranks behind these links."""
 
-    def send(assignments: list[Assignment]) -> None:
-        send_to_all(links.values(), frame_of([LateLeases(assignments)]))
+    def send(leases: Answers) -> None:
+        send_to_all(links.values(), frame_of([LateLeases(leases)]))
 
     data.send_late_leases = send
     in_background(partial(_receive_reports, data, links))
 
 
-def _receive_reports(data: LeasedData, links: Mapping[int, RankSocket]) -> None:
+def _receive_reports(data: LeaderData, links: Mapping[int, RankSocket]) -> None:
     """Queue the ranks' reports until all links have ended. The step's boundary reports a lost rank."""
     with selectors.PollSelector() as selector:
         for link in links.values():
@@ -36,7 +35,7 @@ def _receive_reports(data: LeasedData, links: Mapping[int, RankSocket]) -> None:
             for key, _ in selector.select():
                 message = _next_message(key.data)
                 if isinstance(message, ReadersWait):
-                    data.waiting_reports.append((message.rank, message.states))
+                    data.waiting_reports.append((message.rank, message.waiting))
                 else:
                     selector.unregister(key.fd)
 
@@ -44,8 +43,8 @@ def _receive_reports(data: LeasedData, links: Mapping[int, RankSocket]) -> None:
 def connect_follower(data: FollowerData, link: RankSocket, rank: int) -> None:
     """Let rank 0 serve this rank's readers."""
 
-    def send(states: list[FeedState]) -> None:
-        send_to_all([link], frame_of([ReadersWait(rank, states)]))
+    def send(waiting: Waiting) -> None:
+        send_to_all([link], frame_of([ReadersWait(rank, waiting)]))
 
     data.send_waiting = send
     in_background(partial(_receive_leases, data, link))
@@ -55,7 +54,7 @@ def _receive_leases(data: FollowerData, link: RankSocket) -> None:
     """Queue the leases until the link ends. No reader may wait after that."""
     try:
         while isinstance(message := _next_message(link), LateLeases):
-            data.feeds.receive(message.assignments)
+            data.queue_leases(message.leases)
     finally:
         data.feeds.close_all()
 

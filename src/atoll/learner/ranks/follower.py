@@ -14,8 +14,8 @@ from atoll.common.script_events import ActivityReporter, RunPaused, report_event
 from atoll.common.thread_pool import BackgroundQueue, in_background
 from atoll.errors import RunError
 from atoll.learner.arguments import JoinArguments
-from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.data.reader_watch import ReaderWatch
+from atoll.learner.data.site_data import Answers, FollowerData, setup_of
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.join import prepare_join
 from atoll.learner.machine.events import End
@@ -83,10 +83,9 @@ class FollowerRank:
             connections.use_trees()
             connections.open_route(*route)
             self._attach(role)
-            self.data = FollowerData(self.settings.order_id, role.data_rank, role.data_ranks, self._first_leases)
-            self.data.is_adopted = self.settings.adopt == 1
-            self.data.keeps_range_order = self.settings.keeps_range_order == 1
-            self.data.choice = prepared.data_choice
+            setup = setup_of(self.settings)._replace(rank=role.data_rank, ranks=role.data_ranks)
+            self.data = FollowerData(setup, self._first_leases)
+            self.data.usage.choice = prepared.data_choice
             self._follow_orders("parameters")
             self._watch_readers()
             self._executor.sampler.record_baseline()

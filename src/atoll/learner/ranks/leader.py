@@ -72,8 +72,7 @@ class LeaderRank:
         self.report_hooks = driver.report_hooks
         self.report_hooks.append(self._add_site_network)
         self.termination = driver.termination
-        self.data.ranks = self._roles[0].data_ranks
-        self.data.has_one_process = False
+        self.data.setup = self.data.setup._replace(ranks=self._roles[0].data_ranks, has_one_process=False)
         self.data.send_first = lambda leases, identity: self._group.send(FirstLeases(leases, identity))
         connect_leader(self.data, connections.feed_links)
         self._executor.own.sampler.record_baseline()

@@ -20,10 +20,10 @@ import msgspec
 
 from atoll import errors
 from atoll.errors import AtollError, RankError
-from atoll.learner.data.leases import NO_ANSWERS, Answers
+from atoll.learner.data.site_data import NO_ANSWERS, Answers, Waiting
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, End, Revert
-from atoll.learner.machine.shared_files import Assignment, FeedState
+from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
@@ -102,13 +102,13 @@ class ReadersWait(RankMessage, frozen=True):
     """Readers of one rank have run out of data in the middle of a step."""
 
     rank: int
-    states: list[FeedState]
+    waiting: Waiting
 
 
 class LateLeases(RankMessage, frozen=True):
     """Leases that cannot wait for the end of the step."""
 
-    assignments: list[Assignment]
+    leases: Answers
 
 
 class Over(RankMessage, frozen=True):

@@ -94,6 +94,7 @@ class DataLedger:
             for stored in state.held
         }
         self.draws: dict[Draw, float] = dict(state.draws)
+        self.readers_max = max(state.readers_max, len(self.held))
         self._bits: dict[int, dict[int, int]] = {}
         """A cache of the results of `bits`."""
 
@@ -104,7 +105,8 @@ class DataLedger:
             StoredLeases(session, leases.number, leases.granted, tuple(leases.pieces.values()))
             for session, leases in sorted(self.held.items())
         ]
-        return DataState(tuple(positions), tuple(held), tuple(self.catalog.values()), tuple(self.draws.items()))
+        catalog = tuple(self.catalog.values())
+        return DataState(tuple(positions), tuple(held), catalog, tuple(self.draws.items()), self.readers_max)
 
     def released(self) -> DataState:
         """Return the positions for a checkpoint, in which the unread pieces of all sessions are free."""
@@ -180,6 +182,7 @@ class DataLedger:
 
     def _lease(self, line: LeaseLine) -> None:
         held = self.held.setdefault(line.session, _SessionLeases())
+        self.readers_max = max(self.readers_max, len(self.held))
         held.number = line.number
         held.granted = line.leases
         for lease in line.leases:

@@ -62,6 +62,8 @@ class DataState(NamedTuple):
     """Checkpoints leave the catalog empty, because it can be large."""
     draws: tuple[tuple[Draw, float], ...] = ()
     """The passes that were read in each independent order."""
+    readers_max: int = 0
+    """The most sessions that have held leases at the same time."""
 
 
 NO_DATA = DataState()

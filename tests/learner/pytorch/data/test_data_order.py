@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
-from itertools import count, islice
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -24,12 +24,12 @@ from torch.utils.data import (
 from atoll.errors import ConfigError
 from atoll.learner.api import BaseLearner
 from atoll.learner.data import sampler as sampler_module
-from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.notes import forget_notes
+from atoll.learner.data.rank_data import RankData
+from atoll.learner.data.usage import data_choice_of
 from atoll.learner.pytorch.data.order import DataOrder
-from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import reorder, share
+from atoll.protocol.data_messages import DataSet
 from tests.support.fixed_leases import Reader
 
 ROWS = torch.arange(32)
@@ -67,10 +67,10 @@ class Prompts(Sampler[int]):
 class Session(DataOrder):
     data_seed = BaseLearner.data_seed
 
-    def __init__(self, name: str, generation: int = 1, leases: Leases | None = None) -> None:
+    def __init__(self, name: str, generation: int = 1, leases: RankData | None = None) -> None:
         self.name = name
         self.generation = generation
-        super().__init__(leases or Leases(), seed=lambda: self.data_seed)
+        super().__init__(leases or RankData(), seed=lambda: self.data_seed)
 
 
 def loaders() -> dict[str, DataLoader]:
@@ -153,116 +153,21 @@ def test_stream_with_a_seed__differs_between_learners_and_sessions() -> None:
     assert len({tuple(next(each.batches(DataLoader(Seeded(), 8), shared=False)).tolist()) for each in sessions}) == 3
 
 
-class Corpus(IterableDataset):
-    """A long stream, whose rows `order` derives from the last `set_epoch` and from the number of its passes."""
-
-    def __init__(self, order: Callable[[int, int], Iterator[int]], row: Callable[[int], Any] = int) -> None:
-        self.order = order
-        self.row = row
-        self.epoch = 0
-        self.passes = 0
-
-    def set_epoch(self, epoch: int) -> None:
-        self.epoch = epoch
-
-    def __iter__(self) -> Iterator[Any]:
-        self.passes += 1
-        return map(self.row, self.order(self.epoch, self.passes))
-
-
-def shuffled(seed: int, rows: int = 10**9) -> Iterator[int]:
-    chance = random.Random(seed)
-    return (chance.randrange(rows) for _ in count())
-
-
-def buffered(seed: int, size: int = 10_000) -> Iterator[int]:
-    chance = random.Random(seed)
-    for start in count(0, size):
-        yield from chance.sample(range(start, start + size), size)
-
-
-UNTRUSTED = {
-    "ignored": lambda epoch, passes: count(),
-    "reset by its loader": lambda epoch, passes: shuffled(passes),
-    "only a buffer": lambda epoch, passes: buffered(epoch),
-    "shifted a little": lambda epoch, passes: count(epoch % 100),
-    "only a few epochs": lambda epoch, passes: shuffled(min(epoch, 10)),
-    "small": lambda epoch, passes: shuffled(epoch, rows=2000),
-}
-
-
-def first_rows_of_site(loader: DataLoader, name: str, lease: range) -> set[int]:
-    reader = Reader()
-    reader.wait_for_rows = lambda: reader.lease(lease)
-    return set(torch.cat(list(islice(Session(name, leases=reader).batches(loader), 16))).tolist())
-
-
-@pytest.mark.parametrize("kind", UNTRUSTED)
-def test_a_set_epoch_that_does_not_separate_learners__is_not_trusted(kind: str) -> None:
-    assert not seeds_separate(DataLoader(Corpus(UNTRUSTED[kind]), 8))
-
-
-@pytest.mark.parametrize("kind", sorted(UNTRUSTED.keys() - {"small"}))
-def test_such_a_stream__is_divided(kind: str) -> None:
-    a = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "a", range(16))
-    b = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "b", range(16, 32))
-    assert len(a | b) == 1600
-
-
-def test_a_stream_that_its_seed_shuffles__is_sampled_independently__without_skipping(caplog) -> None:
-    forget_notes()
-    a, b = (first_rows_of_site(DataLoader(Corpus(lambda e, _: shuffled(e)), 50), name, range(16)) for name in "ab")
-    assert len(a | b) == 1600
-    assert "draws from it independently" in caplog.text
-
-
-@pytest.mark.parametrize(
-    "row",
-    [
-        lambda number: {"ids": torch.tensor([number, 0, 0]), "mask": torch.ones(3), "label": 1},
-        lambda number: (0, np.array([number, 1])),
-        lambda number: {"label": 0, "text": f"row {number}"},
-        lambda number: torch.tensor([number, number]) + torch.rand(2),
-    ],
-    ids=["mapping", "label first", "text", "augmented"],
-)
-def test_the_check__finds_the_rows_of_any_batch(row: Callable[[int], Any]) -> None:
-    assert seeds_separate(DataLoader(Corpus(lambda epoch, _: shuffled(epoch), row), 8))
-    assert not seeds_separate(DataLoader(Corpus(UNTRUSTED["ignored"], row), 8))
-
-
-@pytest.mark.parametrize(
-    ("collate", "is_readable"),
-    [
-        (lambda rows: np.array([f"row {row}" for row in rows], dtype=object), True),
-        (lambda rows: {"ids": torch.nested.nested_tensor([[row] for row in rows], layout=torch.jagged)}, False),
-        (lambda rows: torch.tensor(rows).to_sparse(), False),
-        (lambda rows: object(), False),
-    ],
-    ids=["objects", "jagged", "sparse", "opaque"],
-)
-def test_a_stream_whose_rows_cannot_be_read__is_not_trusted(collate, is_readable: bool) -> None:
-    assert seeds_separate(DataLoader(Corpus(lambda epoch, _: shuffled(epoch)), 8, collate_fn=collate)) == is_readable
-
-
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ranks: int) -> None:
-    reader = Reader(ranks=ranks)
-    session = Session("a", leases=reader)
-    leases = (range(3, 5), range(20, 21), range(10**9 + 7, 10**9 + 9), range(1, 2))
-    reader.wait_for_rows = lambda: reader.lease(*leases)
+    session = Session("a", leases=Reader([range(3, 5), range(20, 21), range(1007, 1009)], ranks=ranks))
     found = [int(batch) for batch in islice(session.batches(DataLoader(Numbers())), 8)]
-    assert found == [3, 4, 20, 7, 8, 1, 2, 3]
+    assert found == [3, 4, 20, 7, 8, 9, 10, 11]
 
 
-@pytest.mark.parametrize("make", [lambda: DataLoader(Seeded(), 10), lambda: iter(range(10))])
+@pytest.mark.parametrize("make", [lambda: DataLoader(Seeded(), 5), lambda: iter(range(20))])
 def test_stream__counts_as_a_pass_at_its_last_batch__and_by_the_batch_from_then_on(make: Callable[[], Any]) -> None:
-    session = Session("a")
+    session = Session("a", leases=Reader())
     loader = make()
-    passes = [session._leases.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 10)]
-    assert passes == [0] * 9 + [1]
+    passes = [session._leases.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 20)]
+    assert passes == [0] * 19 + [1]
     next(session.batches(loader if isinstance(loader, DataLoader) else make(), by_epoch=True))
-    assert session._leases.take_passes() == 0.1
+    assert session._leases.take_passes() == 0.05
 
 
 def test_stream__keeps_its_place_between_epochs() -> None:
@@ -306,7 +211,7 @@ def test_batches__replace_only_a_plain_sampler() -> None:
         found = torch.cat(list(islice(session.batches(loader), 4))).tolist()
         shared = kind not in ("own batch sampler", "weighted", "fixed order", "fixed batches") and "'s gen" not in kind
         assert (found == rows_at(0, 16, 32, "r").tolist()) == shared, kind
-        assert reader.drawn > 0
+        assert reader.rows.drawn > 0
 
 
 def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
@@ -349,7 +254,7 @@ def test_two_loaders_at_once__have_different_orders() -> None:
 def test_ranks_that_use_accelerate__divide_a_loader_that_it_has_not_prepared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sampler_module, "_accelerated_processes", lambda: 2)
     loader = DataLoader(ROWS, batch_size=4, shuffle=True)
-    assert share(loader, Reader(leased=32, rank=1, ranks=2))
+    assert share(loader, Reader(leased=32, rank=1, ranks=2), DataSet(32))
     assert next(iter(loader)).tolist() == rows_at(0, 8, 32, "r")[1::2].tolist()
 
 
@@ -366,7 +271,7 @@ def test_learners_among_which_accelerate_divides_a_loader__are_refused(monkeypat
 
 def test_rows_drawn_with_replacement__are_not_shared() -> None:
     loader = DataLoader(ROWS, batch_size=4, sampler=RandomSampler(ROWS, replacement=True))
-    assert not share(loader, Reader())
+    assert not share(loader, Reader(), DataSet(32))
 
 
 @pytest.mark.parametrize("weight", [0, -1, float("nan"), float("inf"), 10**400, True, "3", torch.ones(2)])
@@ -387,6 +292,5 @@ def test_stream_of_datasets__is_reseeded_only_if_that_changes_it(shards: int, sh
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(640)}).to_iterable_dataset(shards)
     stream = (stream.shuffle(seed=7, buffer_size=64) if shuffles else stream).map(dict).with_format("torch")
     loader = DataLoader(stream, 8)
-    assert has_seed(loader) == (shards == 64), "a buffer alone does not separate learners"
     firsts = {tuple(next(Session("a", n).batches(loader, shared=False))["row"].tolist()) for n in range(4)}
     assert (len(firsts) > 1) == reseeds

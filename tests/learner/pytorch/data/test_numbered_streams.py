@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from collections.abc import Iterator
 from itertools import count
@@ -14,13 +15,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data.streams import NumberedBatches, stream_draw
-from atoll.learner.pytorch.data.numbering import seeded_pass
+from atoll.learner.pytorch.data import numbered_stream
 from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Source
 from atoll.protocol.messages import WASTED, Draw, Report
 from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
-from tests.support.source_kinds import LOADERS, Place, Stream
+from tests.support.source_kinds import DIVISIONS, LOADERS, Place, Stream
 from tests.support.syncer_bench import restarted
 
 
@@ -49,7 +49,7 @@ class RandomNumbers(IterableDataset):
 
 
 class SharedPosition(IterableDataset):
-    """Keeps its position where a copy shares it."""
+    """Continues at its position in each pass."""
 
     def __init__(self, position: int = 0) -> None:
         self.state = SimpleNamespace(position=position)
@@ -85,15 +85,18 @@ class NodeLoader:
     def __init__(self) -> None:
         self.root = Node(Node())
         self.is_started = False
+        self.has_iterator = False
 
     def state_dict(self) -> None:
-        self.root.reset()
-        self.is_started = True
+        if not self.has_iterator:
+            iter(self)
+            self.is_started = True
 
     def __iter__(self) -> Node:
         if not self.is_started:
             self.root.reset()
         self.is_started = False
+        self.has_iterator = True
         return self.root
 
 
@@ -103,8 +106,9 @@ class StatefulLoader(DataLoader):
     _initial_iter_for_state_dict = False
 
     def state_dict(self) -> None:
-        self._iterator = self._get_iterator()
-        self._initial_iter_for_state_dict = True
+        if self._iterator is None:
+            self._iterator = self._get_iterator()
+            self._initial_iter_for_state_dict = True
 
     def __iter__(self) -> Any:
         if not self._initial_iter_for_state_dict:
@@ -115,6 +119,11 @@ class StatefulLoader(DataLoader):
 
 def site_with(fleet: Fleet, first: int = 0) -> Site:
     return Site(fleet, lambda: DataLoader(Numbers(first), 4))
+
+
+def site_of_kind(fleet: Fleet, kind: str) -> Site:
+    fleet.by = DIVISIONS.get(kind)
+    return Site(fleet, lambda: LOADERS[kind](Place()))
 
 
 def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gone__unless_meant() -> None:
@@ -133,7 +142,7 @@ def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gon
     assert site_with(fleet, 500).rows()[0] > 503
 
 
-def test_a_restored_one_way_stream__is_refused__once_two_sites_have_begun_alike() -> None:
+def test_a_restored_stream__is_refused() -> None:
     fleet = Fleet(2)
     rows = [row for _ in range(2) for row in Site(fleet, lambda: DataLoader(SharedPosition(), 4)).rows(30)]
     restarted(fleet.bench)
@@ -153,10 +162,40 @@ def test_saving_the_loaders_state__changes_no_pass(make, saved_at: int) -> None:
     assert rows == 3 * list(range(100))
 
 
-def test_a_generator_without_state__is_not_copied() -> None:
-    stream = Numbers()
-    stream.generator = random.SystemRandom()
-    assert Site(Fleet(), lambda: DataLoader(stream, 4)).rows() == [0, 1, 2, 3]
+def test_a_stream__is_started_once_per_pass__and_read_no_further_than_needed() -> None:
+    class Counted(IterableDataset):
+        starts = 0
+        rows = 0
+
+        def __iter__(self) -> Iterator[int]:
+            self.starts += 1
+            for row in range(100):
+                self.rows += 1
+                yield row
+
+    stream = Counted()
+    Site(Fleet(), lambda: DataLoader(stream, 1)).rows(250)
+    assert (stream.starts, stream.rows) == (3, 250)
+
+
+def test_a_position_that_torchdata_has_restored__is_ignored() -> None:
+    loader = StatefulLoader(Rows(), 1)
+    loader.next_iter_state = {"skipped": 50}
+    Site(Fleet(), lambda: loader).step()
+    assert loader.next_iter_state is None
+
+
+def test_a_loader_that_reuses_its_buffer__yields_each_batch() -> None:
+    def batches() -> Iterator[torch.Tensor]:
+        buffer = torch.zeros(1, dtype=torch.int64)
+        return (buffer.fill_(number) for number in count())
+
+    fleet = Fleet(2)
+    fleet.by = "batches"
+    sites = [Site(fleet, batches) for _ in range(2)]
+    rows = [row for _ in range(100) for site in sites for row in site.rows()]
+    assert len(set(rows)) == len(rows)
+    assert set(range(16)) <= set(rows)
 
 
 def test_a_script_that_switches_streams__keeps_a_position_in_each() -> None:
@@ -183,10 +222,9 @@ def test_a_stream_of_version_0_10__keeps_its_position__and_is_checked_from_then_
 @pytest.mark.parametrize("kinds", [("indexable stream", "counting stream"), ("counting stream", "indexable stream")])
 def test_a_site_that_would_divide_the_stream_in_another_way__is_refused(kinds: tuple[str, str]) -> None:
     fleet = Fleet(2)
-    fleet.by = "rows"
-    first, second = (Site(fleet, lambda kind=kind: LOADERS[kind](Place())) for kind in kinds)
+    first, second = (site_of_kind(fleet, kind) for kind in kinds)
     first.step()
-    with pytest.raises(ConfigError, match="give all sites the same loader and library"):
+    with pytest.raises(ConfigError, match="give all sites the same loader"):
         second.step()
 
 
@@ -203,31 +241,87 @@ def test_ranks_that_the_script_seeds_differently__sample_different_batches() -> 
     site = Site(Fleet(), lambda: DataLoader(RandomNumbers(), 4), ranks=2)
     batches = []
     for rank, loop in enumerate(site.loops):
-        torch.manual_seed(rank)
+        random.seed(rank)
         batches.append(next(loop).tolist())
     assert batches[0] != batches[1]
 
 
+def test_ranks__keep_a_generator_equal__that_the_script_has_seeded_equally() -> None:
+    loaders = (LOADERS["globally seeded stream"](Place(rank, 2)) for rank in range(2))
+    site = Site(Fleet(), loaders.__next__, ranks=2)
+    for rank, loop in enumerate(site.loops):
+        torch.manual_seed(rank)
+        next(loop)
+    rows = site.rows(800)
+    assert len(set(rows)) == len(rows)
+
+
 def test_a_pass__neither_uses_nor_changes_the_scripts_random_numbers() -> None:
     def read(seed: int) -> tuple[list[Any], float]:
+        site = Site(Fleet(), lambda: DataLoader(RandomNumbers(), 4))
         random.seed(seed)
-        batches = seeded_pass(RandomNumbers())
-        return [next(batches) for _ in range(3)], random.random()
+        return site.rows(30), random.random()
 
     assert read(1)[0] == read(2)[0]
     assert read(1)[1] == random.Random(1).random()
 
 
-@pytest.mark.parametrize("numbers", [range(40), [39, 12, 3, 27, 28, 9, 10, 19]])
-def test_a_number__is_the_same_batch_in_any_order__also_if_passes_differ_in_length(numbers) -> None:
-    lengths = [10, 8, 12, 10]
-    numbered = NumberedBatches(lambda number: ((number, index) for index in range(lengths[number])))
-    assert [numbered.batch_at(n) for n in numbers] == [(n // 10, n % 10 % lengths[n // 10]) for n in numbers]
+def test_passes_of_different_lengths__lose_and_repeat_nothing() -> None:
+    class Growing(IterableDataset):
+        passes = 0
+
+        def __iter__(self) -> Iterator[int]:
+            self.passes += 1
+            return iter(range(100 * self.passes, 100 * self.passes + [30, 2, 70][self.passes % 3]))
+
+    plain = Growing()
+    assert Site(Fleet(), lambda: DataLoader(Growing(), 1)).rows(204) == [row for _ in range(6) for row in plain]
 
 
-def test_a_far_shorter_pass__is_repeated() -> None:
-    numbered = NumberedBatches(lambda number: iter(range(2 if number else 5000)))
-    assert numbered.batch_at(9999) == 1
+class Diverging(IterableDataset):
+    def __init__(self, offset: int) -> None:
+        self.offset = offset
+
+    def __iter__(self) -> Iterator[int]:
+        return (row + self.offset * (row >= 200) for row in count())
+
+
+@pytest.mark.parametrize("steps", [(1, 1), (5, 1), (1, 5)], ids=["equal", "older is faster", "newer is faster"])
+def test_streams_that_differ_only_later__stop_the_newer_site(steps: tuple[int, int]) -> None:
+    fleet = Fleet(2)
+    older, newer = (Site(fleet, lambda offset=offset: DataLoader(Diverging(offset), 1)) for offset in (0, 10**6))
+
+    def train_both() -> None:
+        for _ in range(400):
+            older.rows(steps[0])
+            newer.rows(steps[1])
+
+    with pytest.raises(ConfigError, match=r'learner s1 has other batches than that of learner s0 by batch.*by="seed"'):
+        train_both()
+    assert max(older.rows(100)) < 10**6
+
+
+def test_a_long_skip__says_how_long_it_takes__and_names_the_shortcuts(monkeypatch, caplog) -> None:
+    fleet = Fleet()
+    site_with(fleet).rows(1000)
+    monkeypatch.setattr(numbered_stream, "time", SimpleNamespace(monotonic=count(0, 0.5).__next__))
+    late = site_with(fleet)
+    skipped = late.rows()[0] // 4
+    [warning] = caplog.messages
+    assert warning.startswith(f"skipping {skipped:,} batches of this stream that others have read takes about 8 min")
+    assert "--divide-by rows" in warning
+    assert 'by="seed"' in warning
+
+
+def test_a_lease_behind_the_iterators__goes_to_the_next_site_that_starts() -> None:
+    fleet = Fleet(2)
+    first, second = site_with(fleet), site_with(fleet)
+    rows = [row for _ in range(200) for site in (first, second) for row in site.rows()]
+    second.stop()
+    rows += first.rows(200)
+    rows += site_with(fleet).rows(50)
+    assert len(set(rows)) == len(rows)
+    assert set(range(2000)) <= set(rows)
 
 
 def test_a_stream_between_the_epochs_over_rows__is_a_validation() -> None:
@@ -235,7 +329,7 @@ def test_a_stream_between_the_epochs_over_rows__is_a_validation() -> None:
     site.rows(5)
     site.read(lambda: DataLoader(Numbers(), 4))
     assert site.rows() == [0, 1, 2, 3]
-    assert site.leader.rows.loader == 0
+    assert site.leader.rows.switches == 0
 
 
 def test_a_refusal_after_the_first_wait__stops_the_site() -> None:
@@ -260,20 +354,34 @@ def test_two_wants_for_one_data_set__are_a_protocol_fault(sources: tuple[Source,
     assert "more than one lease" in str(fleet.bench.written(SessionEndLine))
 
 
-def test_an_indexable_stream__does_not_start_over__if_the_run_has_numbered_its_batches() -> None:
+@pytest.mark.parametrize(("kind", "argument"), [("indexable stream", 'by="rows"'), ("reseeded stream", 'by="seed"')])
+def test_a_site_without_the_runs_shortcut__is_refused__with_its_name(kind: str, argument: str) -> None:
     fleet = Fleet()
-    fleet.by = "rows"
-    first = Site(fleet, lambda: LOADERS["counting stream"](Place()))
-    rows = first.rows(30)
+    first = site_of_kind(fleet, kind)
+    first.rows(30)
+    report_draw(first, first.leader.usage.draw, 0.1)
+    first.counters = fleet.bench.counters(1)
     first.stop()
-    with pytest.raises(ConfigError, match="to keep the position, wrap"):
-        Site(fleet, lambda: LOADERS["indexable stream"](Place())).step()
-    wrapped = Site(fleet, lambda: LOADERS["counting stream"](Place()))
-    assert set(rows).isdisjoint(wrapped.rows(30))
-    wrapped.stop()
-    unverified = site_with(fleet)
-    unverified.read(lambda: LOADERS["indexable stream"](Place()), verify=False)
-    unverified.step()
+    fleet.by = None
+    with pytest.raises(ConfigError, match=argument):
+        Site(fleet, lambda: LOADERS[kind](Place())).step()
+
+
+def test_unequal_ranks__are_refused__and_the_remedy_works() -> None:
+    def start(ranks: int) -> Site:
+        return Site(fleet, (LOADERS["indexable stream"](Place(rank, ranks)) for rank in range(ranks)).__next__, ranks)
+
+    fleet = Fleet(2)
+    first = start(ranks=2)
+    first.step()
+    with pytest.raises(ConfigError, match='by="rows"'):
+        start(ranks=1).step()
+    fleet.by = "rows"
+    with pytest.raises(ConfigError, match="restart learner s0 first"):
+        start(ranks=1).step()
+    first.stop()
+    rows = start(ranks=2).rows(100) + start(ranks=1).rows(100)
+    assert len(set(rows)) == len(rows)
 
 
 def test_a_second_stream__may_have_its_own_batch_size__but_the_same_at_all_sites() -> None:
@@ -331,7 +439,7 @@ def report_draw(site: Site, draw: Draw | None, passes: float) -> None:
 def test_streams_of_different_lengths__do_not_repeat_each_other() -> None:
     fleet = Fleet(2)
     for seed, rows in enumerate([1000, 3000]):
-        report_draw(site_with(fleet), stream_draw(DataLoader(range(rows)), seed, ranks=1), 0.4)
+        report_draw(site_with(fleet), Draw(rows, seed, stream_ranks=1), 0.4)
     assert not fleet.problems
 
 
@@ -348,15 +456,17 @@ def test_repeats__become_a_past_problem__when_the_learners_have_one_order(last_d
     assert ("10%" if last_draw is None else "13%") in problem.cause
 
 
-@pytest.mark.parametrize(("step", "is_random"), [(1, True), (37, False)], ids=["counter", "id"])
-def test_an_equal_field__shows_a_fixed_order__unless_it_only_counts_up(step: int, is_random: bool) -> None:
+@pytest.mark.parametrize(("step", "is_same"), [(1, False), (37, True)], ids=["counter", "id"])
+def test_an_equal_field__shows_that_floats_are_only_augmented__unless_it_counts_up(step: int, is_same: bool) -> None:
     class Unseeded(IterableDataset):
-        def __iter__(self) -> Iterator[dict[str, int]]:
-            return ({"number": index * step % 101, "row": random.SystemRandom().randrange(10**9)} for index in count())
+        def __iter__(self) -> Iterator[dict[str, Any]]:
+            return ({"row": index * step % 101, "noise": random.SystemRandom().gauss()} for index in count())
 
-    site = Site(Fleet(), lambda: DataLoader(Unseeded(), 4))
-    site.step()
-    assert site.leader.rows.layout.is_one_way == is_random
+    fleet = Fleet(2)
+    first, second = (Site(fleet, lambda: DataLoader(Unseeded(), 4)) for _ in range(2))
+    first.step()
+    with contextlib.nullcontext() if is_same else pytest.raises(ConfigError, match='by="seed"'):
+        second.rows(100)
 
 
 def test_a_stream_with_its_own_generator__repeats_nothing() -> None:

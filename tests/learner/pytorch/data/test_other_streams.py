@@ -20,10 +20,10 @@ OTHER_SOURCE = 10**6
 SHARDED_STREAM = str(SCRIPTS / "sharded_stream.py")
 
 
-def train(start_atoll, folder: Path, kind: str, *launcher: str) -> tuple[int, str, dict[str, list[int]]]:
+def train(start_atoll, folder: Path, kind: str, *launcher: str, by: str = "") -> tuple[int, str, dict[str, list[int]]]:
     """Return the exit status, the output, and the rows of each rank."""
     script = (*(launcher or [sys.executable]), str(SCRIPTS / "streams.py"), kind, str(folder))
-    options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
+    options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", *(["--divide-by", by] if by else []))
     run = start_atoll("run", *options, "--", *script, LITDATA_DISABLE_VERSION_CHECK="1", LITDATA_CACHE_DIR=str(folder))
     output, _ = run.communicate(timeout=250)
     return run.returncode, output, rows_in(folder)
@@ -57,11 +57,12 @@ def test_a_site_that_repeats_anothers_batches__is_stopped__with_the_remedy(start
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ignored", "seeded"])
-def test_the_ranks_of_a_site__agree_whether_to_trust_set_epoch(start_atoll, tmp_path: Path, kind: str) -> None:
-    status, output, rows = train(start_atoll, tmp_path, kind, *TORCHRUN, "--nproc-per-node", "2")
+def test_sites_of_two_ranks__divide_a_stream_by_batches__or_by_seed(start_atoll, tmp_path: Path, kind: str) -> None:
+    by = "seed" if kind == "seeded" else "batches"
+    status, output, rows = train(start_atoll, tmp_path, kind, *TORCHRUN, "--nproc-per-node", "2", by=by)
     assert status == 0, output
     assert_disjoint(rows, ranks=4)
-    assert ("draws from it independently" in output) == (kind == "seeded")
+    assert f"the sites divide this stream by {by}" in (tmp_path / "run/logs/l1.log").read_text()
 
 
 def test_a_site_with_other_ranks__is_stopped_for_good__and_the_remedy_works(start_atoll, tmp_path: Path) -> None:
@@ -89,14 +90,15 @@ def test_a_site_with_other_ranks__is_stopped_for_good__and_the_remedy_works(star
     assert_disjoint(rows_in(tmp_path), ranks=4)
 
 
-def test_a_script_that_restores_its_loader__repeats_only_the_steps_before_its_kill(start_atoll, tmp_path: Path) -> None:
+def test_a_script_that_restores_its_loader__is_stopped_for_good__with_the_remedy(start_atoll, tmp_path: Path) -> None:
     options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
     run = start_atoll("run", *options, "--", sys.executable, SHARDED_STREAM, "crash")
     output, _ = run.communicate(timeout=250)
-    assert run.returncode == 0, output
-    assert (tmp_path / "restored").exists()
+    assert run.returncode == 1, output
+    assert "do not restore the loader's position" in output
+    assert output.count("restarting it") == 1
     rows = [row for own in rows_in(tmp_path).values() for row in own]
-    assert len(set(rows)) > 0.97 * len(rows)
+    assert len(set(rows)) == len(rows)
 
 
 def write_litdata(folder: Path) -> None:

@@ -22,7 +22,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from atoll.learner.data.leases import Leases
+from atoll.learner.data.rank_data import RankData
 from atoll.learner.pytorch.data import replay
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.protocol.data_messages import DataGranted
@@ -38,11 +38,8 @@ ROWS = range(4001)
 BATCH = 8
 
 
-class Learner(Leases):
+class Learner(RankData):
     """A learner whose requests are answered one step later."""
-
-    run_id = "r"
-    rank = 0
 
     def __init__(self, fleet: Fleet, loader: Any) -> None:
         super().__init__()
@@ -53,7 +50,7 @@ class Learner(Leases):
         order = DataOrder(self, seed=lambda: self.session.generation, epochs=lambda: fleet.epochs)
         self.batches = order.batches(loader, by_epoch=True)
 
-    def wait_for_rows(self) -> None:
+    def _wait_for_first_leases(self, key: int, identity: int) -> None:
         self.exchange()
         self.exchange()
 
@@ -64,7 +61,7 @@ class Learner(Leases):
         self.answer = None
         self.requests.send_offsets()
         if request := self.next_request(0):
-            source = ledger.catalog.setdefault(1, CatalogEntry(1, bytes(6), rows=self.rows.dataset_rows))
+            source = ledger.catalog.setdefault(1, CatalogEntry(1, bytes(6), rows=self.rows.length))
             ledger.feed(ReadLine(0, self.session, request.read, request.returned))
             planner = RowPlanner(source, ledger.position(1), self.fleet.size, self.fleet.epochs)
             leases = tuple(planner.lease(want, 100) for want in request.wants)
@@ -74,7 +71,7 @@ class Learner(Leases):
     def step(self) -> list[int]:
         batch = next(self.batches)
         self.steps += 1
-        self.rows.record_step(self.drawn, self.steps * 10**9)
+        self.rows.record_step(self.steps * 10**9)
         self.fleet.passes += self.take_passes()
         self.exchange()
         return [int(row) for row in (batch["row"] if isinstance(batch, dict) else batch)]
@@ -193,7 +190,7 @@ def test_different_batch_sizes__work__and_report_different_orders() -> None:
     sizes = iter([4, 8, 8])
     fleet = Fleet(lambda: DataLoader(ROWS, next(sizes), sampler=SubsetRandomSampler(ROWS)))
     assert len(fleet.train(SESSION_PLANS["three"])) > 0.9 * len(ROWS)
-    first, second, third = (learner.rows.order for learner in fleet.learners)
+    first, second, third = (learner.rows.dataset.order for learner in fleet.learners)
     assert first != second == third
 
 
@@ -309,4 +306,4 @@ class Prefetching:
 
 def test_a_wrapped_loader__is_compared_and_divided() -> None:
     assert len((fleet := Fleet(Prefetching)).train(SESSION_PLANS["three"])) >= 0.98 * len(ROWS)
-    assert fleet.learners[0].rows.fingerprint
+    assert fleet.learners[0].rows.dataset.fingerprint

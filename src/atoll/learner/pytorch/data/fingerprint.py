@@ -27,6 +27,7 @@ from atoll.protocol.fingerprint_rows import fingerprint_rows
 
 VALUES_MAX = 4096
 """At most this many values of a field are read."""
+FORKED_READ_S = 60
 READ_FIELDS_MAX = 256
 """Limit on the fields of a row. Each item of a list is a field."""
 
@@ -43,31 +44,59 @@ class Field(NamedTuple):
 
 
 def data_fingerprint(loader: Any) -> Fingerprint:
-    """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable.
+    """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
+    return _rows_fingerprint(loader.dataset, worker_options(loader))
 
-    Each row is read twice, and a field is *stable* if both reads agree.
-    """
-    indices = fingerprint_rows(len(loader.dataset))
+
+def forked_fingerprint(dataset: Any) -> Fingerprint:
+    """Return the fingerprint of a data set whose loader is unknown. Its workers must not inherit open files."""
+    return _rows_fingerprint(dataset, {"num_workers": 1, "multiprocessing_context": "fork", "timeout": FORKED_READ_S})
+
+
+def _rows_fingerprint(dataset: Any, options: dict[str, Any]) -> Fingerprint:
+    """Read some rows twice, and return the fingerprint of the fields in which both reads agree."""
+    indices = fingerprint_rows(len(dataset))
     try:
         with global_seed(0):
-            twice = indices + indices
-            reads = list(DataLoader(loader.dataset, None, sampler=twice, collate_fn=_fields, **worker_options(loader)))
+            reads = list(DataLoader(dataset, None, sampler=indices + indices, collate_fn=_fields, **options))
     except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
         return ()
-    return stable_fingerprint(reads[: len(indices)], reads[len(indices) :])
+    rows = len(indices)
+    stable = {name: column[:rows] for name, column in _columns(reads).items() if column[:rows] == column[rows:]}
+    return _fingerprint(stable)
 
 
-def stable_fingerprint(reads: list[dict[str, Field]], second_reads: list[dict[str, Field]]) -> Fingerprint:
-    """Return the fingerprint of those fields that are equal in two reads of the same rows or batches."""
-    all_reads = reads + second_reads
-    names = {name for row in all_reads for name in row}
-    common_names = [name for name in sorted(names) if all(name in row for row in all_reads)]
-    stable = []
-    for name in common_names:
-        column = [row[name] for row in reads]
-        if column and column == [row[name] for row in second_reads]:
-            stable.append((name, _min_hashes(column)))
-    return tuple(stable[:FIELDS_MAX])
+def window_fingerprint(batches: list[dict[str, Field]]) -> Fingerprint:
+    """Return the fingerprint of batches that are read only once.
+
+    Their floats may be augmented at random, so they count only if no other field identifies the samples.
+    """
+    columns = _columns(batches)
+    exact = {name: column for name, column in columns.items() if not name.startswith(FLOATS)}
+    identifies_samples = any(not _counts_up(exact[name]) for name in varying_columns(batches) if name in exact)
+    return _fingerprint(exact if identifies_samples else columns)
+
+
+def varying_columns(batches: list[dict[str, Field]]) -> dict[str, list[int]]:
+    """Return the checksums of each field that differs between batches. Others, such as a mask, identify nothing."""
+    checksums = {name: [field.checksum for field in column] for name, column in _columns(batches).items()}
+    return {name: column for name, column in checksums.items() if len(set(column)) > 1}
+
+
+def _counts_up(column: list[Field]) -> bool:
+    """Return whether a field is a counter. That is equal in any order of the samples, so it identifies nothing."""
+    numbers = [field.first_integer for field in column]
+    return numbers == sorted(numbers) and numbers[0] < numbers[-1]
+
+
+def _columns(reads: list[dict[str, Field]]) -> dict[str, list[Field]]:
+    """Return the fields that all these rows or batches have, by their sorted names."""
+    names = set.intersection(*map(set, reads)) if reads else set()
+    return {name: [read[name] for read in reads] for name in sorted(names)}
+
+
+def _fingerprint(columns: dict[str, list[Field]]) -> Fingerprint:
+    return tuple((name, _min_hashes(column)) for name, column in columns.items())[:FIELDS_MAX]
 
 
 def fields_of(row: Any) -> dict[str, Field]:

@@ -3,11 +3,14 @@
     data with random access    a plain sampler    they lease rows of one shuffled order (data/sampler.py)
                                any other          they lease batches of the script's own sampler (replay.py)
     a stream                   of known files     they lease the files (data/file_stream.py)
-                               with indexing      they lease blocks of its rows like files (indexed_stream.py)
-                               any other          they lease batch numbers, or use different seeds (data/streams.py)
+                               any other          they lease batch numbers (numbered_stream.py)
+                               by="rows"          they lease blocks of its rows like files (row_source.py)
+                               by="seed"          each reads all of it with its own seed
 
-Two kinds of loaders are not divided: those with private data, and one that is read within the loop over another. A
-learner reads them by itself, with its own seed.
+Only types and arguments decide that. No sample can show what an iterator does later.
+
+Three kinds of loaders are not divided: those with private data, generators, and one that is read within the loop over
+another. A learner reads them by itself, with its own seed.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from collections.abc import Callable, Generator
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from atoll.learner.data.division import Division
 from atoll.learner.data.leases import Leases
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.samplers import is_stream, rows_of
@@ -70,9 +74,9 @@ class DataOrder:
         *,
         shared: bool = True,
         by_epoch: bool = False,
-        verify: bool | None = None,
+        verify: bool = True,
         accumulation: int = 1,
-        by: str | None = None,
+        by: Division | None = None,
     ) -> Generator[Any, None, None]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
 
@@ -96,8 +100,6 @@ class DataOrder:
         self._streams.close_files()
 
     def _loop(self, request: LoopRequest) -> Generator[Any, None, None]:
-        if not request.shared:
-            self._leases.has_private_loader = True
         self._by_epoch = request.by_epoch
         is_outermost = self._open_loops == 0
         source = self._choose_strategy(request, is_outermost=is_outermost)
@@ -112,7 +114,7 @@ class DataOrder:
             source.close()
 
     def _choose_strategy(self, request: LoopRequest, *, is_outermost: bool) -> Generator[CountedBatch, None, None]:
-        may_share = request.shared and self._leases.choice.shared and not self._leased_rows.is_active
+        may_share = request.shared and not self._leased_rows.is_active
         if is_stream(request.loader):
             return self._streams.batches(
                 request, may_share=may_share, is_outermost=is_outermost, last_length=self.batches_per_pass
@@ -129,10 +131,9 @@ class DataOrder:
         """Add a batch to the learner's passes. While the loader's length is unknown, batches are saved up for later."""
         self.batch_count += 1
         self.batches_per_pass = counted.pass_length
-        self._leases.draw = counted.draw
         self._uncounted += counted.weight
         passes = 0.0
         if counted.pass_length:
             passes = self._uncounted / counted.pass_length
             self._uncounted = 0
-        self._leases.add_passes(passes)
+        self._leases.report_batch(passes, counted.draw, is_uneven=counted.is_uneven)

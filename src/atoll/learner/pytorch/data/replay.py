@@ -24,8 +24,8 @@ import torch
 from torch.utils.data import BatchSampler
 
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.sampler import FIRST_ROWS, leased_positions
 from atoll.learner.data.streams import batch_count, no_batches
+from atoll.protocol.data_messages import DataSet
 from atoll.protocol.messages import Draw
 
 CHUNK_ROWS = 2**17
@@ -87,17 +87,18 @@ class Replay:
             vars(getattr(loader, "base_dataloader", loader))[name] = wrapper
             return self.install(loader, draw)
 
-    def leased(self, leases: Leases) -> Iterator[Any]:
+    def leased(self, leases: Leases, dataset: DataSet) -> Iterator[Any]:
         """Yield the batches in a learner's leases, without end.
 
         With 1,000 rows and 100 groups, each group spans 10 positions. The whole group goes to the learner that has
         leased its middle position, so no group is divided between two learners.
         """
-        if not leases.rows.order:
+        if self.draw is None:
             first_batches = [group[0] for group in self._groups(0)[:ORDER_BATCHES]]
-            leases.rows.order = zlib.crc32(repr(first_batches).encode())
-            self.draw = Draw(self._rows, leases.rows.order, self._count_copies(leases.ranks))
-        for index, position in leased_positions(leases, self._rows, FIRST_ROWS):
+            order = zlib.crc32(repr(first_batches).encode())
+            self.draw = Draw(self._rows, order, self._count_copies(leases.setup.ranks))
+        feed = leases.open_rows(dataset._replace(order=self.draw.order), is_uneven=True)
+        for position in feed.positions():
             chunk = position * self._chunks_per_epoch // self._rows
             groups = self._groups(chunk)
             chunk_start = self._first_position(chunk)
@@ -106,8 +107,7 @@ class Replay:
             # This slice has the groups whose middle lies at this position. For most positions, it is empty.
             for group in groups[round(offset / group_rows) : round((offset + 1) / group_rows)]:
                 for number, batch in enumerate(group, 1):
-                    undrawn_rows = round(group_rows * (1 - number / len(group)))
-                    leases.drawn = max(leases.drawn, index + 1 - undrawn_rows)
+                    feed.report_drawn(undrawn=round(group_rows * (1 - number / len(group))))
                     yield batch
 
     def _count_copies(self, ranks: int) -> int:
@@ -263,13 +263,8 @@ def _skip(items: Iterator[Any], count: int) -> None:
 
 def replace_iter(part: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
     """Let loops over this object call `draw`. Returns a function that undoes this."""
-    return replace_methods(part, {"__iter__": lambda _: draw()})
-
-
-def replace_methods(part: Any, methods: dict[str, Callable[..., Any]]) -> Callable[[], None]:
-    """Override methods of one object. Returns a function that undoes this."""
     kind = type(part)
-    _set_class(part, type(kind.__name__, (kind,), {**methods, "__slots__": ()}))
+    _set_class(part, type(kind.__name__, (kind,), {"__iter__": lambda _: draw(), "__slots__": ()}))
     return lambda: _set_class(part, kind)
 
 

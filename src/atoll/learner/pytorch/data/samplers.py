@@ -15,9 +15,11 @@ from torch.utils.data.distributed import DistributedSampler
 
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.data.sampler import CHUNK_ROWS, Sampler
+from atoll.learner.data.row_feed import CHUNK_ROWS
+from atoll.learner.data.sampler import Sampler
 from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.data.replay import Replay, replace_iter, samplers_of
+from atoll.protocol.data_messages import DataSet
 
 PLAIN_SAMPLERS = {"RandomSampler", "SeedableRandomSampler", "SequentialSampler", "DistributedSampler"}
 """Samplers of PyTorch and Accelerate that can draw each row once. Their subclasses may do anything."""
@@ -41,15 +43,15 @@ def rows_of(loader: Any) -> int:
     return batch_count(getattr(loader, "dataset", None))
 
 
-def share(loader: Any, leases: Leases) -> Callable[[], None] | None:
+def share(loader: Any, leases: Leases, dataset: DataSet) -> Callable[[], None] | None:
     """Let the next pass draw this learner's rows. Returns a function that undoes this; None for a custom sampler."""
     for owner, sampler in itertools.pairwise([loader, *samplers_of(loader)]):
         if _is_plain(loader, owner, sampler):
             owner.sampler = Sampler(loader.dataset, shuffle=_shuffles(sampler))
-            _connect(owner.sampler, loader, leases)
+            _connect(owner.sampler, loader, leases, dataset)
             return partial(setattr, owner, "sampler", sampler)
         if isinstance(getattr(owner, "sampler", None), Sampler):  # The script uses `atoll.Sampler` itself.
-            _connect(owner.sampler, loader, leases)
+            _connect(owner.sampler, loader, leases, dataset)
             return lambda: None
     return None
 
@@ -85,8 +87,9 @@ def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: in
     return replay.install(loader, partial(replay.whole_epoch, itertools.count(epoch), random.Random(seed)))
 
 
-def _connect(sampler: Sampler, loader: Any, leases: Leases) -> None:
+def _connect(sampler: Sampler, loader: Any, leases: Leases, dataset: DataSet) -> None:
     sampler.leases = leases
+    sampler.description = dataset
     sampler.split_again = _is_accelerated(loader)
 
 

@@ -3,35 +3,39 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import random
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from atoll.errors import ConfigError
 from atoll.learner.api import SEED_MAX
+from atoll.learner.data.division import Division
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.streams import NumberedStream, RepeatedStream, batch_count, no_batches, stream_draw
+from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
-from atoll.learner.pytorch.data.indexed_stream import RowBlocks
-from atoll.learner.pytorch.data.numbering import copy_loader, find_numbering, read_start, seed_for_rank, seeded_pass
+from atoll.learner.pytorch.data.numbered_stream import NumberedStream, check_ranks_differ, first_window, peek
+from atoll.learner.pytorch.data.own_generators import OwnGenerators, rank_seeds_of
 from atoll.learner.pytorch.data.replay import Replay, rotated
-from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
-from atoll.learner.pytorch.data.stream_files import chain_of, files_of
+from atoll.learner.pytorch.data.stream_files import chain_of, files_of, forget_position
 from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
+from atoll.protocol.data_messages import DataSet
 from atoll.protocol.messages import Draw
 
+_log = logging.getLogger("atoll")
 UNDIVIDED = (
     "Atoll cannot divide this loader, so each learner draws from it independently: an epoch covers about 75% of the "
     "data with two learners, and 63% with many. Use a DataLoader over a map-style data set"
 )
-FIRST_LEASE_STEPS = 3
-"""Steps that the first lease of rows must last, because requests and answers are exchanged only at step boundaries."""
+EPOCH_SEEDS = 2**24
+"""Limit on the seeds for `set_epoch`. It is small, because a stream usually adds the argument to its own seed."""
 STREAMS_MAX = 4
 """Number of streams whose position is kept. It is limited, because a script may create a new stream in each epoch."""
 Stream = LeasedStream | NumberedStream | RepeatedStream
@@ -44,9 +48,9 @@ class LoopRequest(NamedTuple):
     shared: bool
     by_epoch: bool
     """Whether the script has epochs."""
-    verify: bool | None
+    verify: bool
     accumulation: int
-    by: str | None
+    by: Division | None
 
 
 class CountedBatch(NamedTuple):
@@ -59,6 +63,8 @@ class CountedBatch(NamedTuple):
     """Batches of the loader that all ranks together have just drawn; 0 if the stream counts its passes itself."""
     draw: Draw | None = None
     """Its order, if other learners may read the same samples in another one."""
+    is_uneven: bool = False
+    """Whether it may be unrepresentative of the data. Leased data states that when it is opened."""
 
 
 class Seeds:
@@ -102,9 +108,7 @@ class Streams:
                 stream.length = last_length  # The script creates a new iterator over the same data for each epoch.
         if isinstance(stream, LeasedStream):
             return (CountedBatch(batch, stream.length, weight=0) for batch in stream.batches)
-        if is_outermost:
-            self._leases.uneven = True
-        return (CountedBatch(batch, stream.length, draw=stream.draw) for batch in stream.batches)
+        return (CountedBatch(batch, stream.length, draw=stream.draw, is_uneven=True) for batch in stream.batches)
 
     def close_files(self) -> None:
         """Give the files of the leased stream back, and end its workers."""
@@ -125,73 +129,61 @@ class Streams:
             return leased
         loader = request.loader
         dataset = chain_of(loader)[-1]
-        leases = self._leases
         # A stream between the epochs over files or rows is a validation.
-        is_validation = request.by_epoch and leases.is_divided and leases.rows.layout is None
+        has_numbered = any(isinstance(stream, NumberedStream) and stream.is_open for stream in self._recent)
+        is_validation = request.by_epoch and self._leases.reading.is_divided and not has_numbered
+        # A generator may hold a site's own seed, or a loop's state. So it is divided only on request.
+        is_own_generator = isinstance(loader, Iterator) and request.by is None
         if web_shuffles(dataset):  # Batch numbers mean nothing in a random order.
             reorder_web(dataset, self._seeds.draw())
-            if is_shared:
+            if is_shared and request.by != "seed":
                 note_waste(UNDIVIDED)
-        elif is_shared and not is_validation and not isinstance(loader, Iterator):
+        elif is_shared and not is_validation and not is_own_generator:
             return self._open_unknown(request)
-        return RepeatedStream(loader, self._seeds.draw(), by_epoch=request.by_epoch)
+        return RepeatedStream(loader, self._seeds.draw() % EPOCH_SEEDS, by_epoch=request.by_epoch)
 
     def _open_unknown(self, request: LoopRequest) -> Stream:
-        """Start a stream a few times, to find out how the learners can share it."""
+        """Start a stream's own iterator, and divide it by batches unless the script has asked for seeds."""
         leases = self._leases
         loader = request.loader
         self.close_files()
-        trial = copy_loader(loader)
-        batches, uses_leases = self._begin_pass(trial)
-        if uses_leases:
-            return RepeatedStream(loader, self._seeds.draw(), by_epoch=request.by_epoch, first_pass=batches)
-        start = read_start(batches)
-        del batches  # This ends the loader's workers.
-        rank_seed = 0 if request.verify is False else seed_for_rank(loader, start, leases)
-        numbering = find_numbering(loader, trial, start, rank_seed, leases)
-        if self._can_reseed(trial):
-            return self._reseed(request)
-        return NumberedStream(loader, numbering, leases, self._seeds.draw(), may_be_new=request.verify is False)
+        forget_position(loader)
+        seed = self._seeds.draw() if request.by == "seed" else 0
+        stream = RepeatedStream(loader, seed % EPOCH_SEEDS, by_epoch=request.by_epoch)
+        stream.generators = partial(OwnGenerators, rank_seeds_of(leases))
+        drawn_rows = leases.reading.drawn_rows
+        peek(stream, 1)
+        if leases.reading.has_files or leases.reading.drawn_rows != drawn_rows:
+            stream.generators = None  # The stream calls `atoll.files` or `atoll.Sampler`, which divide it.
+            return stream
+        window = first_window(stream)
+        if request.verify:
+            check_ranks_differ(window, leases)
+        if request.by == "seed":
+            self._log_division("seed")
+            stream.draw = Draw(batch_count(getattr(loader, "dataset", loader)), seed, stream_ranks=leases.setup.ranks)
+            return stream
+        self._log_division("batches")
+        return NumberedStream(stream, window, leases, verify=request.verify)
 
-    def _can_reseed(self, loader: Any) -> bool:
-        """Return the first rank's verdict. All ranks try, because drawing a batch may be a collective."""
-        return has_seed(loader) and self._leases.agree(seeds_separate(loader))
-
-    def _begin_pass(self, loader: Any) -> tuple[Iterator[Any], bool]:
-        """Return the batches of a first pass, and whether the stream itself uses `atoll.files` or `atoll.Sampler`."""
-        leases = self._leases
-        rows_before = (leases.rows.dataset_rows, leases.drawn)
-
-        def uses_leases() -> bool:
-            return bool(leases.feeds.feeds) or (leases.rows.dataset_rows, leases.drawn) != rows_before
-
-        batches = seeded_pass(loader, until=uses_leases)
-        first = list(itertools.islice(batches, 1))
-        return itertools.chain(first, batches), uses_leases()
-
-    def _reseed(self, request: LoopRequest) -> RepeatedStream:
-        """Read a stream with this learner's seed. If it has a length, the syncer computes the share of repeats."""
-        seed = self._seeds.draw()
-        stream = RepeatedStream(request.loader, seed, by_epoch=request.by_epoch)
-        stream.draw = stream_draw(request.loader, seed, self._leases.ranks)
-        if not stream.length:
-            note_waste(UNDIVIDED)
-        return stream
+    def _log_division(self, unit: str) -> None:
+        if self._leases.setup.rank == 0:
+            _log.info("the sites divide this stream by %s", unit)
 
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
         """Return a stream over leased files; None if the loader has no known files, or is a validation."""
         leases = self._leases
-        files = files_of(request.loader, leases, request.by)
+        files = files_of(request.loader, leases.setup, request.by)
         if files is None or not can_lease(files):
             return None
         epochs = partial(self._counted_epochs, by_epoch=request.by_epoch)
         stream = LeasedStream(request.loader, files, batch_count(request.loader), self._seeds.draw(), leases, epochs)
-        stream.is_indexed_stream = request.verify is not False and isinstance(files.sources[0], RowBlocks)
         has_same_files = self._leased is not None and self._leased.names == stream.names
-        if request.by_epoch and leases.is_divided and not has_same_files:
+        if request.by_epoch and leases.reading.is_divided and not has_same_files:
             return None  # Other files between the epochs of a script are a validation.
         self.close_files()
         self._leased = stream
+        self._log_division(f"{sum(map(len, stream.names)):,} files or ranges of rows")
         return stream
 
     def _counted_epochs(self, *, by_epoch: bool) -> float:
@@ -209,55 +201,53 @@ class SharedDataset:
         self._leases = leases
         self._streams = streams
         self._dataset: Any = None
+        self._description: DataSet | None = None
         self._replay: Replay | None = None
         """The custom sampler that the learners share. It outlasts loaders that are created for each epoch."""
 
     def batches(self, request: LoopRequest) -> Generator[CountedBatch, None, None]:
         """Yield batches without end."""
         loader = request.loader
-        self.is_active = True
-        self._use_dataset(request)
+        if isinstance(request.by, Mapping):
+            raise ConfigError("a mix in by= replaces a stream, but this loader has a sampler; give that the weights")
+        self._streams.close_files()
+        dataset = self._describe(request)
         length = batch_count(loader)
-        ranks = 1 if counts_own_rank_only(loader) else self._leases.ranks
-        self._leases.rows.first_rows_min = _first_lease_rows(loader, ranks, request.accumulation)
+        ranks = 1 if counts_own_rank_only(loader) else self._leases.setup.ranks
+        self.is_active = True
         try:
             # A pass over leased rows is endless, unless another loop takes over the loader's persistent workers. Then a
             # new pass begins. `share` returns None for a custom sampler.
-            while (restore := share(loader, self._leases)) is not None:
+            while (restore := share(loader, self._leases, dataset)) is not None:
                 for batch in _one_pass(loader, restore):
                     yield CountedBatch(batch, length, weight=ranks)
-            yield from self._replayed_batches(request, ranks)
+            yield from self._replayed_batches(request, dataset, ranks)
         finally:
             self.is_active = False
 
-    def _use_dataset(self, request: LoopRequest) -> None:
-        """Make the loader's data set the shared one, in place of any other."""
+    def _describe(self, request: LoopRequest) -> DataSet:
+        """Return the properties by which the syncer recognizes the loader's data set."""
         loader = request.loader
-        rows = self._leases.rows
+        rows = rows_of(loader)
         # A script with epochs may create the same data set again for each.
         may_be_same = loader.dataset is self._dataset or request.by_epoch
-        is_same = may_be_same and rows_of(loader) == batch_count(self._dataset)
-        has_read_stream = rows.layout is not None
-        if has_read_stream or (self._leases.is_divided and self._dataset is not None and not is_same):
-            rows.switch()
+        if self._description is None or not may_be_same or rows != self._description.rows:
+            fingerprint = data_fingerprint(loader) if request.verify else ()
+            self._description = DataSet(rows, fingerprint, is_strict=request.verify)
             self._replay = None
-        self._streams.close_files()
         self._dataset = loader.dataset
-        if request.verify is not False and rows.fingerprint is None:
-            rows.fingerprint = data_fingerprint(loader)
-            rows.strict = bool(request.verify)
+        return self._description
 
-    def _replayed_batches(self, request: LoopRequest, ranks: int) -> Iterator[CountedBatch]:
+    def _replayed_batches(self, request: LoopRequest, dataset: DataSet, ranks: int) -> Iterator[CountedBatch]:
         """Yield the leased batches of a custom sampler."""
         if self._replay is None:
             # If the loader does not divide its batches among the ranks, the sampler keeps its own seeds. With a common
             # seed, all ranks would draw the same batches.
-            seed = self._leases.order_id if ranks == 1 else None
+            seed = self._leases.setup.order_id if ranks == 1 else None
             self._replay = Replay(seed, request.accumulation)
         replay = self._replay
-        self._leases.uneven = True
         while True:
-            restore = replay.install(request.loader, partial(replay.leased, self._leases))
+            restore = replay.install(request.loader, partial(replay.leased, self._leases, dataset))
             for batch in _one_pass(request.loader, restore):
                 yield CountedBatch(batch, replay.length, draw=replay.draw)
 
@@ -276,7 +266,7 @@ class OwnOrder:
             is_empty = True
             for batch in self._next_pass(request):
                 is_empty = False
-                yield CountedBatch(batch, length)
+                yield CountedBatch(batch, length, is_uneven=isinstance(request.loader, Sequence))
             if is_empty:
                 raise no_batches(request.loader)
 
@@ -287,19 +277,9 @@ class OwnOrder:
         if hasattr(getattr(loader, "dataset", None), "set_epoch"):
             loader.dataset.set_epoch(epoch)
         if isinstance(loader, Sequence):
-            self._leases.uneven = True
             return rotated(loader, random.Random(seed))
-        restore = reorder(loader, seed, self._leases.ranks, request.accumulation, epoch)
+        restore = reorder(loader, seed, self._leases.setup.ranks, request.accumulation, epoch)
         return _one_pass(loader, restore)
-
-
-def _first_lease_rows(loader: Any, ranks: int, accumulation: int) -> int:
-    """Return the rows that all ranks need to fill their loaders' queues and train FIRST_LEASE_STEPS steps."""
-    rows = rows_of(loader)
-    batch_rows = math.ceil(rows / (batch_count(loader) or rows))
-    prefetch_factor = getattr(loader, "prefetch_factor", None) or 0
-    prefetched_batches = getattr(loader, "num_workers", 0) * prefetch_factor + 1
-    return batch_rows * ranks * (FIRST_LEASE_STEPS * accumulation + prefetched_batches)
 
 
 def _identity(loader: Any) -> tuple[int, int | None]:

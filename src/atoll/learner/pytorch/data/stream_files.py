@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from atoll.learner.data.division import Division
 from atoll.learner.data.file_stream import Files, Inputs
-from atoll.learner.data.leases import Leases
+from atoll.learner.data.leases import ReaderSetup
 from atoll.learner.data.sources import FileSource
 from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.hub_source import HubStream
-from atoll.learner.pytorch.data.indexed_stream import indexed_mix
 from atoll.learner.pytorch.data.lit_source import lit_mix, plain_loader
+from atoll.learner.pytorch.data.row_source import row_mix
 from atoll.learner.pytorch.data.web_source import WebSource, is_web_pipeline
 
 
@@ -56,13 +57,12 @@ class LoaderFiles:
         self.prefetched = max((loader.num_workers * loader.prefetch_factor for loader in loaders), default=0)
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
-        loader = copy_around(self._chain[:-1], _Leased(self._dataset, inputs, seed))
-        if getattr(loader, "next_iter_state", None):  # torchdata's loader would skip to the position that it restored.
-            loader.next_iter_state = None
+        loader = _copy_chain(self._chain[:-1], _Leased(self._dataset, inputs, seed))
+        forget_position(loader)
         return loader  # type: ignore[no-any-return]
 
 
-def files_of(loader: Any, leases: Leases, by: str | None = None) -> Files | None:
+def files_of(loader: Any, setup: ReaderSetup, by: Division | None = None) -> Files | None:
     """Return the files of a loader; None if it has none that Atoll can divide."""
     if isinstance(loader, Files):
         return loader
@@ -71,17 +71,17 @@ def files_of(loader: Any, leases: Leases, by: str | None = None) -> Files | None
     if any(is_web_pipeline(part) and part.repetitions != 1 for part in chain):
         return None
     accelerate_divides = bool(names & {"DataLoaderDispatcher", "IterableDatasetShard"})
-    if "DataLoaderShard" in names and leases.ranks > 1 and not accelerate_divides:
+    if "DataLoaderShard" in names and setup.ranks > 1 and not accelerate_divides:
         return None  # Accelerate has left this rank only some of the files.
     dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1])
-    if dataset is None and by == "rows":
-        dataset = indexed_mix(chain, leases)
+    if isinstance(by, Mapping) or (by == "rows" and dataset is None):
+        dataset = row_mix(chain, by, setup.ranks)
     if dataset is None:
         return None
     chain = [plain_loader(part) for part in chain]
     if accelerate_divides:
         return LoaderFiles(chain, dataset, 0, 1)
-    return LoaderFiles(chain, dataset, leases.rank, leases.ranks)
+    return LoaderFiles(chain, dataset, setup.rank, setup.ranks)
 
 
 def chain_of(loader: Any) -> list[Any]:
@@ -93,7 +93,14 @@ def chain_of(loader: Any) -> list[Any]:
     return [loader, *chain_of(inner)]
 
 
-def copy_around(outer_parts: list[Any], dataset: Any) -> Any:
+def forget_position(loader: Any) -> None:
+    """Keep torchdata's loader from skipping to a position that the script has restored, because the run has its own."""
+    for part in chain_of(loader):
+        if isinstance(part, DataLoader) and vars(part).get("next_iter_state"):
+            vars(part)["next_iter_state"] = None
+
+
+def _copy_chain(outer_parts: list[Any], dataset: Any) -> Any:
     """Return a copy of a chain's outer parts that reads `dataset`, with workers of its own."""
     part = dataset
     for outer in reversed(outer_parts):

@@ -14,19 +14,21 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from atoll.protocol.data_messages import BY_ROWS
 from atoll.protocol.messages import Draw
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.tape.records import DrawLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.data.datasets import is_similar_length
 from atoll.syncer.machine.learners.members import Roster
 
 REPEATS_MIN = 0.01
+LENGTH_TOLERANCE = 0.01
+"""Share by which two lengths of the same data may differ, because ranks round their shares."""
 SAMPLER_REMEDY = (
     "give all sites the same batch size, accumulation, number of GPUs and seed, and let the sampler divide its batches "
     "among the ranks"
 )
-STREAM_REMEDY = "use a DataLoader over a map-style data set, or divide the stream's files with atoll.files"
+STREAM_REMEDY = f'omit by="seed"; {BY_ROWS}'
 
 
 def record_draw(ctx: Context, draw: Draw | None, new_passes: float) -> None:
@@ -73,9 +75,13 @@ class _Repeats(NamedTuple):
 def _is_same_data(draw: Draw, other: Draw) -> bool:
     """Compare the lengths of two orders' data. A stream's length may count all its rows, or one rank's."""
     if not draw.stream_ranks or not other.stream_ranks:
-        return draw.stream_ranks == other.stream_ranks and is_similar_length(draw.rows, other.rows)
-    has_same_total = is_similar_length(draw.rows * draw.stream_ranks, other.rows * other.stream_ranks)
-    return has_same_total or is_similar_length(draw.rows, other.rows)
+        return draw.stream_ranks == other.stream_ranks and _is_similar_length(draw.rows, other.rows)
+    has_same_total = _is_similar_length(draw.rows * draw.stream_ranks, other.rows * other.stream_ranks)
+    return has_same_total or _is_similar_length(draw.rows, other.rows)
+
+
+def _is_similar_length(rows: int, other_rows: int) -> bool:
+    return abs(rows - other_rows) <= LENGTH_TOLERANCE * other_rows
 
 
 def repeated_share(draws: Mapping[Draw, float]) -> float:

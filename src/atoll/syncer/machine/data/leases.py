@@ -26,6 +26,7 @@ from atoll.syncer.machine.data.file_watch import FileWatch
 from atoll.syncer.machine.data.listings import Listing, Listings
 from atoll.syncer.machine.data.row_offers import RowPlanner, select_reclaimable_pieces
 from atoll.syncer.machine.data.sources import Sources
+from atoll.syncer.machine.data.stream_windows import StreamWindows
 from atoll.syncer.machine.learners.members import Member, Roster
 
 
@@ -43,6 +44,7 @@ class DataLeases:
         self._roster = roster
         self._listings = Listings(roster)
         self._sources = Sources(ctx, roster, self._listings)
+        self._windows = StreamWindows(roster, self._listings)
         self._watch = FileWatch(ctx, roster, self._listings)
 
     def handle_request(self, member: Member, message: DataRequest) -> str | None:
@@ -56,6 +58,8 @@ class DataLeases:
         if message.number > number:  # This comes first, because a data set that has grown inherits a position.
             record_offsets(ctx, member, message.read, message.returned)
         refusal = self._sources.register(member, message) if message.sources else None
+        if refusal is None:
+            refusal = self._windows.compare(member, message.windows)
         if refusal is not None:
             ctx.notice(refusal)
             ctx.send(member.stream, DataGranted(message.number, fault=refusal))
@@ -118,13 +122,13 @@ class DataLeases:
             if own.number not in planners and own.source.dataset is None:
                 planners[own.number] = self._file_planner(member, own, held_by_source[own.number])
             elif own.number not in planners:
-                planners[own.number] = self._row_planner(member, own.number, want)
+                planners[own.number] = self._row_planner(own.number, want)
             pieces_max = ceil(pieces_left / (len(wants) - index))
             lease = planners[own.number].lease(want, pieces_max)
             pieces_left -= len(lease)
             yield lease
 
-    def _row_planner(self, member: Member, number: int, want: LeaseRequest) -> RowPlanner:
+    def _row_planner(self, number: int, want: LeaseRequest) -> RowPlanner:
         """Prepare the lease of a data set. If an epoch is about to end, take its rows back from offline learners."""
         ctx = self._ctx
         source = ctx.data.catalog[number]
@@ -133,17 +137,7 @@ class DataLeases:
         for other in self._roster:
             if not other.ready:
                 ctx.free_pieces(other.session, is_selected)
-        return RowPlanner(
-            source, ctx.data.position(number), len(self._roster.ready()), epochs, self._first_row(member, number)
-        )
-
-    def _first_row(self, member: Member, number: int) -> int:
-        """Return the lowest row that a learner can read: after its previous lease if its stream is one-way, else 0."""
-        held = self._ctx.data.held.get(member.session)
-        dataset = self._listings.of(member).dataset
-        if held is None or dataset is None or not dataset.is_one_way:
-            return 0
-        return max((piece.stop for lease in held.granted for piece in lease if piece.source == number), default=0)
+        return RowPlanner(source, ctx.data.position(number), len(self._roster.ready()), epochs, want.first_row)
 
     def _file_planner(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> LeasePlanner:
         """Prepare the leases of files. Near the end of an epoch, take pieces back from offline learners."""

@@ -20,6 +20,8 @@ class Listing:
     """Numbers of all sources that it has listed to this syncer."""
     unleased_samples: int = 0
     """Samples that it had read without a lease at its newest request."""
+    refusal: str | None = None
+    """Why it must stop, if its stream has turned out to differ from an older session's."""
 
     @property
     def dataset(self) -> DataSet | None:

@@ -34,14 +34,14 @@ class RowPlanner:
         position: Its position in the ledger.
         learners: The number of learners that train.
         run_epochs: The length of the run, or 0 if it has another unit.
-        first_row: Free pieces that begin before this row are left to other learners.
+        first_row: Free pieces that end by this row are left to other learners.
     """
 
     def __init__(
         self, source: CatalogEntry, position: Position, learners: int, run_epochs: float, first_row: int = 0
     ) -> None:
         self._source = source
-        free = {key: piece for key, piece in position.free.items() if piece.unread_rows.start >= first_row}
+        free = {key: piece for key, piece in position.free.items() if piece.stop > first_row}
         self._position = replace(position, free=free)
         self._learners = max(1, learners)
         self._run_end = int(run_epochs * source.rows)

@@ -18,23 +18,20 @@ from atoll.protocol.messages import WASTED
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.storage.tape.records import SourceLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.data.datasets import DataSets, describe_change
+from atoll.syncer.machine.data.datasets import begin_dataset, dataset_difference, describe_change, find_dataset
 from atoll.syncer.machine.data.file_offers import OwnFiles
 from atoll.syncer.machine.data.listings import Listings
-from atoll.syncer.machine.data.streams import (
-    ON_PURPOSE,
-    confirm_order,
-    describe_own_order,
-    find_stream,
-    indexed_stream_refusal,
-    stream_mismatch,
-)
+from atoll.syncer.machine.data.streams import ON_PURPOSE, find_stream, is_unchecked, stream_mismatch
 from atoll.syncer.machine.learners.members import Member, Roster
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
 """Limits on the catalog, which each tape file repeats. To stay within them, unused sources are forgotten."""
 WEIGHT_DECIMALS = 3
+SAME_DATA = (
+    "give all learners the same files, tokenizer and num_proc, with a fixed seed for anything random, or start a new "
+    "run with --private-data (or shared=False) on all of them. To change the run's data, restart its sites"
+)
 
 
 class Sources:
@@ -44,7 +41,6 @@ class Sources:
         self._ctx = ctx
         self._roster = roster
         self._listings = listings
-        self._datasets = DataSets(ctx, roster, listings)
         self._reported: set[tuple[int, int]] = set()
         """Lists of files that were seen before and need no notice, as (source number, sum of the names' hashes)."""
 
@@ -52,13 +48,12 @@ class Sources:
         """Find or add each of a learner's sources. Return the reason if the learner must be refused."""
         is_first_request = message.number == 1 and member.session not in self._ctx.data.held
         refusal = self._check_stream(member, message.sources)
-        if refusal is None and is_first_request:
-            refusal = self._compare_with_others(member, message.sources)
+        if refusal is None and is_first_request and not message.is_private:
+            refusal = self._check_founder(member, message.sources) or self._check_addition(member, message.sources)
         if refusal is not None:
             return refusal
-        if is_first_request:
-            self._confirm_stream(message.sources)
-        self._listings.of(member).sources = {}
+        listing = self._listings.of(member)
+        listing.sources = {}
         has_data = bool(self._ctx.data.catalog)
         matches = [(source, self._match_scores(source)) for source in message.sources]
         # Sources of one mix may share files, but each needs its own position. So the best matches choose first.
@@ -77,17 +72,15 @@ class Sources:
             # In the script's own order, an adopted run would begin with the very files that plain training has read.
             shuffles = source.shuffles or self._ctx.config.adopt == 1
             bits = self._ctx.data.bits(number)
-            self._listings.of(member).sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
-            self._listings.of(member).numbers.add(number)
-        dataset = self._listings.of(member).dataset
-        member.data.reads_files = dataset is None
-        if dataset is not None and dataset.is_one_way:  # A random stream is another source at each site.
-            member.data.identity = dataset.layout
-            return None
+            listing.sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
+            listing.numbers.add(number)
+        if is_first_request:
+            self._report_other_order(member)
+        member.data.reads_files = listing.dataset is None
         # Names are hashes, so their count and their sum serve as a checksum of the list of files.
         member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
-            for own in self._listings.of(member).sources.values()
+            for own in listing.sources.values()
         )
         return None
 
@@ -105,80 +98,89 @@ class Sources:
         self._ctx.notice(f"{mismatch}. It trains on, because its script passes verify=False", WASTED, (name,))
         return None
 
-    def _compare_with_others(self, member: Member, sources: Sequence[Source]) -> str | None:
-        for source in sources:
-            if source.dataset is not None:
-                is_stream = source.dataset.layout is not None
-                return None if is_stream else self._datasets.compare_with_others(member, source.dataset)
-        refusal = self._compare_with_founders(member, sources)
-        if refusal is None and any(source.is_indexed_stream for source in sources):
-            return indexed_stream_refusal(self._ctx.data, member.session.name)
-        return refusal
+    def _check_addition(self, member: Member, sources: Sequence[Source]) -> str | None:
+        """Return a refusal if a learner adds to the fleet, and has none of the run's data.
 
-    def _confirm_stream(self, sources: Sequence[Source]) -> None:
-        """Record that a new session begins with the batches of a known one-way stream, if it does."""
+        The owner changes the data by restarting sites, perhaps under new names. So a learner that takes the place of
+        an earlier one may bring any data.
+        """
         ledger = self._ctx.data
-        for source in sources:
-            if source.dataset is None or not source.dataset.is_one_way:
-                continue
-            known = find_stream(ledger, source.dataset)
-            if known is not None and (confirmed := confirm_order(ledger, known)) != known:
-                self._ctx.write(SourceLine(self._ctx.now_ns, confirmed))
+        readers = [other for other in self._roster if other.stream is not None and other.session in ledger.held]
+        takes_a_place = len(readers) < ledger.readers_max
+        if not readers or takes_a_place or any(map(self._is_accepted, sources)):
+            return None
+        other = readers[0].session
+        theirs = next((ledger.catalog[piece.source] for piece in ledger.pieces_of(other)), None)
+        return _describe_other_data(member.session.name, sources[0].dataset, other.name, theirs)
+
+    def _is_accepted(self, source: Source) -> bool:
+        """Return whether the run has a source, or must not compare it here."""
+        dataset = source.dataset
+        if dataset is None:
+            return bool(self._match_scores(source))
+        return not dataset.is_strict or dataset.layout is not None or find_dataset(self._ctx.data, dataset) is not None
+
+    def _check_founder(self, member: Member, sources: Sequence[Source]) -> str | None:
+        """Return a refusal if a learner that starts the run lists another number of files than the others.
+
+        At the start, a difference is a mistake. Later, the user may be changing the data site by site.
+        """
+        if not member.is_founder or any(source.dataset is not None for source in sources):
+            return None
+        count = sum(source.files for source in sources)
+        for other in self._roster.present():
+            listing = self._listings.of(other)
+            theirs = sum(len(own.names) for own in listing.sources.values())
+            is_comparable = listing.dataset is None and len(listing.sources) == len(sources)
+            if other is not member and is_comparable and theirs != count:
+                return (
+                    f"learner {member.session.name} streams {count:,} files, but learner {other.session.name} streams "
+                    f"{theirs:,}; {SAME_DATA}"
+                )
+        return None
+
+    def _report_other_order(self, member: Member) -> None:
+        """Warn if a learner's custom sampler draws other batches from a data set than another learner's."""
+        ours = self._listings.of(member)
+        others = [other for other in self._roster.present() if other is not member]
+        other = next((other for other in others if self._listings.of(other).numbers == ours.numbers), None)
+        theirs = None if other is None else self._listings.of(other).dataset
+        if other and theirs and ours.dataset and ours.dataset.order != theirs.order:
+            names = (member.session.name, other.session.name)
+            self._ctx.notice(
+                f"learner {names[0]} and learner {names[1]} order their data differently, so some rows will repeat, "
+                "and an epoch may cover only 75% of them, or 63% with many such learners; give all the same batch "
+                "size, accumulation, number of GPUs and seed",
+                WASTED,
+                names,
+            )
 
     def _register_dataset(self, member: Member, dataset: DataSet, *, should_report: bool) -> int | None:
         """Return the number of a data set, after adding it to the catalog if it is new; None if it does not fit."""
-        known = self._datasets.find(dataset) if dataset.layout is None else self._find_stream(dataset)
+        ledger = self._ctx.data
+        known = find_dataset(ledger, dataset) if dataset.layout is None else self._find_stream(dataset)
         if known is not None:
             return known.number
         number = self._unused_number()
         forgotten = self._sources_to_forget(1, number)
         if forgotten is None:
             return None
-        source, position = self._datasets.begin(number, dataset)
-        name = member.session.name
-        if dataset.is_one_way and self._ctx.data.datasets():
-            self._ctx.notice(describe_own_order(name), WASTED, (name,))
-        elif (should_report or dataset.layout is not None) and self._ctx.data.catalog:
-            self._ctx.notice(f"the data set of learner {name} {describe_change(source)}")
+        source, position = begin_dataset(ledger, number, dataset)
+        if (should_report or dataset.layout is not None) and ledger.catalog:
+            self._ctx.notice(f"the data set of learner {member.session.name} {describe_change(source)}")
         self._ctx.write(SourceLine(self._ctx.now_ns, source, position, forgotten))
         return number
 
     def _find_stream(self, dataset: DataSet) -> CatalogEntry | None:
-        """Return the known stream with these batches. One from version 0.10 gets their fingerprint."""
+        """Return the known stream with these batches. One whose batches were unknown gets their fingerprint."""
         known = find_stream(self._ctx.data, dataset)
-        if known is not None and known.layout is None:
+        if known is not None and is_unchecked(self._ctx.data, known):
             checked = known._replace(fingerprint=dataset.fingerprint, layout=dataset.layout)
             self._ctx.write(SourceLine(self._ctx.now_ns, checked))
         return known
 
     def _unused_number(self) -> int:
         return max(self._ctx.data.catalog, default=0) + 1
-
-    def _compare_with_founders(self, member: Member, sources: Sequence[Source]) -> str | None:
-        """Return a refusal if a learner that starts the run lists another number of files than the others.
-
-        At the start, a difference is a mistake. Later, the user may be changing the data site by site.
-        """
-        if not member.is_founder:
-            return None
-        count = sum(len(source.names) for source in sources) // NAME_BYTES
-        for other in self._roster.present():
-            if self._listings.of(other).dataset is not None and self._listings.of(other).dataset.layout is not None:
-                return (
-                    f"the data of learner {member.session.name} is divided by files, but the stream of learner "
-                    f"{other.session.name} can be divided only by batches; give all sites the same loader and library"
-                )
-            theirs = sum(len(own.names) for own in self._listings.of(other).sources.values())
-            is_comparable = self._listings.of(other).dataset is None and len(self._listings.of(other).sources) == len(
-                sources
-            )
-            if other is not member and is_comparable and theirs != count:
-                return (
-                    f"learner {member.session.name} streams {count:,} files, but learner {other.session.name} streams "
-                    f"{theirs:,}; give all learners the same files, or start a new run with --private-data (or "
-                    "shared=False) on all of them"
-                )
-        return None
 
     def _register_files(
         self, member: Member, source: Source, scores: dict[int, float], *, should_report: bool
@@ -256,3 +258,13 @@ class Sources:
                 f"a source of learner {name} has {new:,} new files, and lacks {missing:,} earlier ones; its other "
                 f"{files - new:,} files keep their position"
             )
+
+
+def _describe_other_data(name: str, ours: DataSet | None, other: str, theirs: CatalogEntry | None) -> str:
+    if theirs is not None and theirs.is_stream:
+        return (
+            f"learner {name} divides its data by files or rows, but learner {other} divides a stream by batches; give "
+            f"all sites the same loader. To change how the run divides it, restart learner {other} first"
+        )
+    detail = f" ({dataset_difference(ours, theirs)})" if ours and theirs and theirs.rows else ""
+    return f"learner {name} has other data than learner {other}{detail}; {SAME_DATA}"

@@ -5,25 +5,43 @@ The catalog keeps each stream's layout and first batches, so the check also cove
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection
 
-from atoll.protocol.data_messages import DataSet, StreamLayout
+from atoll.protocol.data_messages import BY_ROWS, BY_SEED, DataSet, StreamLayout
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
-from atoll.syncer.machine.data.datasets import INDEPENDENT, fingerprint_difference
+from atoll.syncer.machine.data.datasets import fingerprint_difference
 
 ON_PURPOSE = (
     "To begin other data on purpose, pass verify=False to learner.batches. If a trainer calls that for you, start a "
     "new run from this one's model with --init"
 )
+SAME_STREAM = (
+    "give all sites the same data, seeds and num_workers, and do not restore the loader's position. Or, at all sites: "
+    f"{BY_SEED}; if each site has its own data, start a new run with --private-data"
+)
 
 
 def find_stream(ledger: DataLedger, dataset: DataSet) -> CatalogEntry | None:
-    """Return the known stream with these batches. One from version 0.10 has no layout, and matches any."""
+    """Return the known stream with these batches, or else one whose batches are unknown."""
     streams = _streams_of(ledger)
     same = [source for source in streams if _has_same_batches(source, dataset)]
-    unchecked = [source for source in streams if source.layout is None]
-    return next(iter(same + unchecked), None)
+    unchecked = [source for source in streams if is_unchecked(ledger, source)]
+    fitting = [source for source in unchecked if not source.layout or _has_same_batching(source.layout, dataset.layout)]
+    return next(iter(same + fitting), None)
+
+
+def is_unchecked(ledger: DataLedger, source: CatalogEntry) -> bool:
+    """Return whether a stored stream lacks the fingerprint of its first batches.
+
+    Version 0.10 took none. Version 0.11 took it from a later start if a stream counts its passes where a copy shares
+    them. It cleared that flag once two sites agreed, but the fingerprint's checksum remains as the order of a draw.
+    """
+    if source.layout is None or source.layout.is_one_way:
+        return True
+    order = zlib.crc32(repr(source.fingerprint).encode())
+    return any(draw.stream_ranks and draw.order == order for draw in ledger.draws)
 
 
 def stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet, own_sources: Collection[int]) -> str | None:
@@ -37,7 +55,7 @@ def stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet, own_sources
     others = [source for source in _begun_streams(ledger) if source.number not in own_sources]
     mismatch = _layout_mismatch(name, dataset, others)
     if mismatch is None and dataset.is_first:
-        return _first_stream_mismatch(ledger, name, dataset)
+        return _first_stream_mismatch(ledger, name)
     return mismatch
 
 
@@ -48,7 +66,8 @@ def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -
     if layouts and not any(_has_same_batching(layout, ours) for layout in layouts):
         return (
             f"learner {name} reads its stream with {_describe(ours)}, but the run with {_describe(layouts[0])}, so "
-            "samples would repeat; use the run's numbers, or divide the stream's files with atoll.files"
+            f"samples would repeat; use the run's numbers. Or, at all sites: {BY_ROWS}; for a weighted mix, pass "
+            "by={dataset: weight, ...}"
         )
     for source in streams:
         if source.layout and _has_same_first_batches(source, dataset):
@@ -59,52 +78,24 @@ def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -
     return None
 
 
-def _first_stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet) -> str | None:
-    """Compare a script's first stream. A one-way stream may be random, so it may differ before `confirm_order`."""
-    layouts = [source.layout for source in _begun_streams(ledger) if source.layout]
-    if not layouts:
-        if all(source.is_stream for source in ledger.catalog.values()):
-            return None
+def _first_stream_mismatch(ledger: DataLedger, name: str) -> str | None:
+    """Return why a script's first stream cannot begin, given that the run does not have it."""
+    if _begun_streams(ledger):
         return (
-            f"the run divides its data by files or rows, but the stream of learner {name} can be divided only by "
-            "batches; give all sites the same loader and library"
+            f"the stream of learner {name} begins with other batches than the run's, so samples would repeat; "
+            f"{SAME_STREAM}"
         )
-    if dataset.is_one_way and dataset.layout in layouts:
-        return None
-    return (
-        f"the stream of learner {name} begins with other batches than the run's, so samples would repeat; use the same "
-        f"data, seed and num_workers ({layouts[0].workers}) at all sites, and do not restore the loader's position"
-    )
-
-
-def indexed_stream_refusal(ledger: DataLedger, name: str) -> str | None:
-    """Return a refusal if the run has its position only in batch numbers, which do not translate into rows."""
-    has_files = any(not source.rows for source in ledger.catalog.values())
-    if has_files or not _begun_streams(ledger):
-        return None
-    return (
-        f"the run divides its stream by batches, but learner {name} would divide it by rows, and start over; to keep "
-        f"the position, wrap the data set in an IterableDataset without __getitem__. {ON_PURPOSE}"
-    )
-
-
-def confirm_order(ledger: DataLedger, source: CatalogEntry) -> CatalogEntry:
-    """Return the entry of a stream with whose batches a new session begins too.
-
-    Such a stream is not random, so the catalog no longer lists it as one-way. A site with other batches has probably
-    restored its position. It would read the run's order again, and no estimate for independent orders would show that.
-    """
-    if source.layout is None or not _is_begun(ledger, source):
-        return source
-    return source._replace(layout=source.layout._replace(is_one_way=False))
-
-
-def describe_own_order(name: str) -> str:
-    """Return the notice for a one-way stream that begins with other batches than the run's."""
-    return (
-        f"the stream of learner {name} has an order of its own, {INDEPENDENT}; give it a fixed seed, and do not "
-        "restore its position"
-    )
+    if not all(source.is_stream for source in ledger.catalog.values()):
+        return (
+            f"the run divides its data by files or rows, but learner {name} would divide its stream by batches, and "
+            f"start over; give all sites the same loader and library. To keep the position of this stream, {BY_ROWS}"
+        )
+    if any(draw.stream_ranks for draw in ledger.draws):
+        return (
+            f"the run divides its stream by seed, but learner {name} would divide it by batches; pass "
+            'by="seed" to learner.batches, or --divide-by seed'
+        )
+    return None
 
 
 def _streams_of(ledger: DataLedger) -> list[CatalogEntry]:
@@ -128,15 +119,17 @@ def _has_same_batches(source: CatalogEntry, dataset: DataSet) -> bool:
 
 
 def _has_same_first_batches(source: CatalogEntry, dataset: DataSet) -> bool:
-    if source.layout is None or dataset.layout is None or not _has_same_batching(source.layout, dataset.layout):
+    if source.layout is None or not _has_same_batching(source.layout, dataset.layout):
         return False
-    has_same_fields = dict(source.fingerprint).keys() == dict(dataset.fingerprint).keys()
+    ours = dict(dataset.fingerprint).keys()
+    theirs = dict(source.fingerprint).keys()
+    has_same_fields = ours == theirs or not ours.isdisjoint(theirs)
     return has_same_fields and fingerprint_difference(dataset.fingerprint, source.fingerprint) is None
 
 
-def _has_same_batching(layout: StreamLayout, other: StreamLayout) -> bool:
+def _has_same_batching(layout: StreamLayout, other: StreamLayout | None) -> bool:
     """Compare two layouts without their workers. If those matter, the first batches differ."""
-    return layout.ranks == other.ranks and layout.batch_size == other.batch_size
+    return other is not None and layout.ranks == other.ranks and layout.batch_size == other.batch_size
 
 
 def _describe(layout: StreamLayout) -> str:
