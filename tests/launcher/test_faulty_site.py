@@ -46,6 +46,5 @@ def test_faulty_sites__in_a_real_run(tmp_path: Path, capsys) -> None:
             assert launcher.wait(60) == 0, log.read_text()
         finally:
             launcher.kill()
-    assert "has other data than learner" in log.read_text()
     assert "learner l3 disagrees" in (run / "logs" / "l3.log").read_text()
     assert "0 bands were skipped" in audit(run)

@@ -10,27 +10,36 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+from torch.utils.data import DataLoader
 
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
-from atoll.errors import RunError
+from atoll.errors import DataKindError, RunError
 from atoll.protocol.sites import site_token
 from atoll.storage.directory import run_directory
 from atoll.storage.directory.site_tickets import digest_of
-from atoll.storage.tape.records import ReopenedLine
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import ReopenedLine, SourceLine
 from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, write_ticket
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.layout import make_layout
 from atoll.tensors.shard_parts import hash_of_cut
 from atoll.testing.ports import free_port
 from benchmarks.speed.rehearsal.jobs import MODELS, tensors_of
+from tests.support.data_fleet import Fleet, Site
 from tests.support.real_runs import assert_nothing_counts_twice, lines_of
-from tests.support.record_runs import LOOP, READ_LOG, SCRIPT, SITES, read_positions, read_steps
+from tests.support.record_runs import LOOP, READ_LOG, SCRIPT, SITES, STREAM, read_positions, read_steps
+from tests.support.source_kinds import Numbers
 
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"))
 UNMERGED_ROWS = 160
 """Most rows that a site trains after its last merge, at a pause and at the end together."""
-each_version = pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
+each_version = pytest.mark.parametrize(
+    "version", [pytest.param(path, id=path.name, marks=[pytest.mark.slow] * (path != VERSIONS[0])) for path in VERSIONS]
+)
+"""Training takes long. The default suite continues the oldest runs, which need every migration."""
+STREAM_RUNS = Path(__file__).parent / "0.11"
 
 
 def add_credentials(run: Path, address: str) -> dict[str, str]:
@@ -177,10 +186,54 @@ def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(
     assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
 
 
-@each_version
-@pytest.mark.parametrize("name", ["paused", "killed", "epochs", "two_stages", "new_fork", "trained_fork"])
-def test_commands__read_a_run_that_no_syncer_has_continued(version: Path, name: str, tmp_path: Path) -> None:
-    run = str(shutil.copytree(version / name / "run", tmp_path / "run"))
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("rows", ("--divide-by", "rows")),
+        pytest.param("seed", ("--divide-by", "seed"), marks=pytest.mark.slow),
+        pytest.param("batches", (), marks=pytest.mark.slow),
+        pytest.param("files", (), marks=pytest.mark.slow),
+    ],
+)
+def test_run_over_a_stream__keeps_its_position(kind: str, options: tuple[str, ...], finish, tmp_path: Path) -> None:
+    shutil.copytree(STREAM_RUNS / f"stream_{kind}", tmp_path, dirs_exist_ok=True)
+    assert finish(*options, STREAM, kind)["steps"] == pytest.approx(240, abs=8)
+    assert len(repeated_rows(tmp_path)) <= 4 * 8, "only the steps after the last report may repeat"
+
+
+def stored_fleet(kind: str) -> Fleet:
+    """Return a run in virtual time that has the data of a stored run."""
+    fleet = Fleet()
+    ledger = DataLedger()
+    for entry in read_tape(STREAM_RUNS / f"stream_{kind}/run/tape"):
+        if entry.record is not None:
+            ledger.feed(entry.record)
+    fleet.bench.core._ctx.data = DataLedger(ledger.released()._replace(catalog=ledger.state().catalog))
+    return fleet
+
+
+@pytest.mark.parametrize("kind", ["rows", "seed"])
+def test_run_with_a_shortcut__refuses_a_site_without_it__and_names_it(kind: str) -> None:
+    with pytest.raises(DataKindError, match=f"--divide-by {kind}"):
+        Site(stored_fleet(kind), lambda: DataLoader(Numbers(), 8)).step()
+
+
+@pytest.mark.parametrize("was_confirmed", [False, True])
+def test_stream_that_version_0_11_started_several_times__continues_at_its_batch_number(was_confirmed: bool) -> None:
+    fleet = stored_fleet("one_way")
+    context = fleet.bench.core._ctx
+    [source] = context.data.datasets()
+    context.write(SourceLine(0, source._replace(layout=source.layout._replace(is_one_way=not was_confirmed))))
+    assert Site(fleet, lambda: DataLoader(Numbers(), 8)).rows()[0] == pytest.approx(120 * 8, abs=4 * 8)
+    with pytest.raises(DataKindError, match="begins with other batches"):
+        Site(fleet, lambda: DataLoader(Numbers(first=10**6), 8)).step()
+
+
+@pytest.mark.parametrize(
+    "stored", sorted(Path(__file__).parent.glob("*/*/run")), ids=lambda path: "/".join(path.parts[-3:-1])
+)
+def test_commands__read_a_run_that_no_syncer_has_continued(stored: Path, tmp_path: Path) -> None:
+    run = str(shutil.copytree(stored, tmp_path / "run"))
     assert main(["status", run]) == 0
     assert main(["export", run, "--to", str(tmp_path / "model")]) == 0
     assert main(["rollback", run]) == 0

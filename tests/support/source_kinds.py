@@ -36,6 +36,14 @@ def shuffled(size: int, seed: Any) -> list[int]:
     return random.Random(seed).sample(range(size), size)
 
 
+class Numbers(IterableDataset):
+    def __init__(self, first: int = 0) -> None:
+        self.first = first
+
+    def __iter__(self) -> Iterator[int]:
+        return count(self.first)
+
+
 class Stream(IterableDataset):
     """Shuffles its shards by a fixed seed, and divides them among the ranks. A restored position lasts for one pass."""
 

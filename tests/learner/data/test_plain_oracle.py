@@ -9,6 +9,7 @@ import random
 from collections import Counter
 from collections.abc import Iterator
 from enum import Enum, auto
+from itertools import islice
 from typing import NamedTuple
 
 import pytest
@@ -73,18 +74,17 @@ class Stream(IterableDataset):
 
     def __iter__(self) -> Iterator[int]:
         worker = get_worker_info()
-        rows = self._shuffled(self._rows())[self.place.rank :: self.place.ranks][self.restored :]
-        self.passes += 1
+        samples = islice(self._samples(), self.place.rank + self.restored * self.place.ranks, None, self.place.ranks)
         self.restored = 0
-        for row in rows if worker is None else rows[worker.id :: worker.num_workers]:
+        for row in samples if worker is None else islice(samples, worker.id, None, worker.num_workers):
             if self._keeps(row):
                 yield self[row] if row < ROWS else row
+        self.passes += 1
 
-    def _rows(self) -> list[int]:
-        if self.recipe.state is State.OWN_GENERATOR:
-            return [self.generator.randrange(10**12) for _ in range(ROWS)]
+    def _samples(self) -> Iterator[int]:
         first = self.passes * ROWS if self.recipe.state is State.NEXT_SHARD else 0
-        return list(range(first, first + ROWS))
+        for row in self._shuffled(list(range(first, first + ROWS))):
+            yield self.generator.randrange(10**12) if self.recipe.state is State.OWN_GENERATOR else row
 
     def _shuffled(self, rows: list[int]) -> list[int]:
         is_seeded = self.recipe.shuffle is not Shuffle.UNSEEDED and not self.passes

@@ -20,7 +20,7 @@ from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Sou
 from atoll.protocol.messages import WASTED, Draw, Report
 from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
-from tests.support.source_kinds import DIVISIONS, LOADERS, Place, Stream
+from tests.support.source_kinds import DIVISIONS, LOADERS, Numbers, Place, Stream
 from tests.support.syncer_bench import restarted
 
 
@@ -28,14 +28,6 @@ from tests.support.syncer_bench import restarted
 def _running_clock(clock) -> None:
     """Let each step take a second, because the size of a lease follows from the speed."""
     clock.monotonic_ns = count(0, 10**9).__next__
-
-
-class Numbers(IterableDataset):
-    def __init__(self, first: int = 0) -> None:
-        self.first = first
-
-    def __iter__(self) -> Iterator[int]:
-        return count(self.first)
 
 
 class Rows(IterableDataset):
