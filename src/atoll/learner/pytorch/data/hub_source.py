@@ -145,6 +145,10 @@ def _rebuild(stage: Any, seed: int, is_input: Callable[[Any], bool], replacement
     inputs = [_rebuild(below, seed, is_input, replacement) for below in _inputs(stage)]
     if _interleaves(stage) and _has_mix(stage):
         return inputs[0]  # `_sources` has moved this stage below the mix.
+    is_shuffle = _interleaves(stage) or hasattr(stage, "buffer_size")
+    if is_shuffle and "Rebatched" in type(stage.ex_iterable).__name__:
+        # `shuffle` gathers its input in large tables, which would add to the rows that a stop skips.
+        inputs[0].batch_size = min(stage.ex_iterable.batch_size, CHUNK_ROWS)
     changes = {"ex_iterable": inputs[0], "ex_iterables": inputs, "generator": np.random.default_rng(seed)}
     applicable = {name: value for name, value in changes.items() if hasattr(stage, name)}
     return copy_with(stage, _state_dict=None, **applicable)
