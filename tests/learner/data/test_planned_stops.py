@@ -1,11 +1,11 @@
-"""A planned stop repeats nothing, and an adopted run gets a new order. In virtual time."""
+"""What a stop or a kill repeats and skips, and the new order of an adopted run. In virtual time."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -15,7 +15,12 @@ from atoll.learner.data.sources import IndexedSource, Raw, in_turns
 from atoll.protocol.config import RunConfig
 from atoll.storage.directory.run_directory import read_settings
 from tests.support.corpus import Corpus, repeats, site_of, train
-from tests.support.data_fleet import Fleet
+from tests.support.data_fleet import Fleet, Site
+
+BUFFER = 200
+BATCH = 8
+MOMENTS = range(1, 200, 17)
+"""Steps after which a session ends."""
 
 
 class ShuffledCorpus(Corpus):
@@ -74,6 +79,75 @@ def test_sessions_that_hardly_use_their_buffers__lose_no_lease(clock) -> None:
     corpus.capacity = 1000
     samples = train_with_stops(corpus, 1, 1, clock)
     assert len({file for _, file, _ in samples}) == 1
+
+
+class Cost(NamedTuple):
+    repeated: int
+    skipped: int
+
+
+def buffered_corpus(files: int, size: int, name: str = "web") -> Corpus:
+    corpus = ShuffledCorpus(name, range(files), size)
+    corpus.capacity = BUFFER
+    return corpus
+
+
+def cost_of_end(end: Callable[[Site], None], steps: int, sources: list[Corpus], epochs: int, clock) -> Cost:
+    """End a session after some steps, and let one without buffers finish its files."""
+    fleet = Fleet(epochs=epochs)
+    site = site_of(fleet, sources, batch=BATCH)
+    before = set(train([site], steps, clock))
+    end(site)
+    for source in sources:
+        source.capacity = 1
+    size = sum(source.length(0) for source in sources)
+    after = set(train([site_of(fleet, sources, batch=100)], 20 + size // 25, clock))
+    opened = {label for _, label, _ in before}
+    lengths = {label: source.length(file) for source in sources for file, label in enumerate(source.labels)}
+    trained = [label for _, label, _ in before | after if label in opened]
+    return Cost(repeated=len(before & after), skipped=sum(lengths[label] for label in opened) - len(trained))
+
+
+@pytest.mark.parametrize("end", [Site.stop, Site.kill])
+def test_an_end_in_a_run_by_steps__costs_at_most_a_buffer__and_repeats_only_early_in_a_lease(end, clock) -> None:
+    unreported = BATCH if end is Site.kill else 0
+    for steps in MOMENTS:
+        cost = cost_of_end(end, steps, [buffered_corpus(100, 2000)], 0, clock)
+        assert sum(cost) <= BUFFER + unreported, (steps, cost)
+        if steps * BATCH > BUFFER + unreported:
+            assert cost.repeated <= unreported, (steps, cost)
+
+
+@pytest.mark.parametrize("end", [Site.stop, Site.kill])
+def test_an_end_in_a_run_by_steps__costs_at_most_half_of_a_lease_that_fits_into_the_buffer(end, clock) -> None:
+    for steps in range(1, 12):
+        corpus = buffered_corpus(400, 100)
+        corpus.spread = 0
+        cost = cost_of_end(end, steps, [corpus], 0, clock)
+        assert sum(cost) <= min(steps * BATCH, 100 / 2 + BATCH), (steps, cost)
+
+
+@pytest.mark.parametrize("end", [Site.stop, Site.kill])
+@pytest.mark.parametrize("sources", [1, 2])
+def test_an_end_in_a_run_by_epochs__skips_less_than_half_of_each_buffer(end, sources, clock) -> None:
+    for steps in MOMENTS:
+        corpora = [buffered_corpus(100, 2000, f"web{number}") for number in range(sources)]
+        cost = cost_of_end(end, steps, corpora, 1, clock)
+        assert cost.skipped < sources * BUFFER / 2, (steps, cost)
+        assert sum(cost) <= sources * (BUFFER + BATCH), (steps, cost)
+
+
+@pytest.mark.parametrize("end", [Site.stop, Site.kill])
+def test_an_end_in_a_run_by_epochs__skips_nothing_of_a_lease_that_fits_into_the_buffer(end, clock) -> None:
+    for steps in MOMENTS:
+        cost = cost_of_end(end, steps, [buffered_corpus(160, 30)], 1, clock)
+        assert cost.skipped == 0, (steps, cost)
+        assert cost.repeated <= BUFFER, (steps, cost)
+
+
+def test_a_stop_in_a_run_by_epochs__costs_nothing_without_buffers(clock) -> None:
+    for steps in MOMENTS:
+        assert cost_of_end(Site.stop, steps, [Corpus("web", range(160), 300)], 1, clock) == (0, 0)
 
 
 def test_a_loader_that_is_closed__keeps_the_position_of_all_ranks(clock) -> None:

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 from atoll.errors import ConfigError
 from atoll.learner.data import leases
 from atoll.learner.data.leases import Leases
+from atoll.learner.pytorch.data.hub_source import CHUNK_ROWS
 from atoll.learner.pytorch.data.stream_files import files_of
 from tests.support.data_fleet import SESSION_PLANS, Fleet, Site
 
@@ -59,12 +60,11 @@ def epoch_of(make: Callable[[], Any], lives: str = "three", epochs: float = 1, *
     return Fleet(sum(not start for start, *_ in SESSION_PLANS[lives]), epochs).train(make, SESSION_PLANS[lives], **site)
 
 
-def assert_divided(rows: Counter[int], samples: int = SAMPLES, *, was_killed: bool = False) -> None:
-    """A kill skips the site's shuffle buffers, and the run makes up for them with data of the next epoch."""
+def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
     covered = len(rows) / samples
     twice = (rows.total() - len(rows)) / samples
-    assert covered >= (0.975 if was_killed else 0.99), (covered, twice)
-    assert twice <= (0.12 if was_killed else 0.05), (covered, twice)
+    assert covered >= 0.99, (covered, twice)
+    assert twice <= 0.05, (covered, twice)
 
 
 @pytest.mark.parametrize(
@@ -73,15 +73,16 @@ def assert_divided(rows: Counter[int], samples: int = SAMPLES, *, was_killed: bo
 def test_webdataset__one_epoch_reads_each_sample_once__and_decodes_no_other(tars: list[str], lives: str) -> None:
     decoded = []
     dataset = web(tars, lambda sample: decoded.append(1) or row_of(sample)).with_length(SAMPLES, silent=True)
-    assert_divided(rows := epoch_of(lambda: DataLoader(dataset, BATCH), lives), was_killed=lives == "killed")
+    assert_divided(rows := epoch_of(lambda: DataLoader(dataset, BATCH), lives))
     assert len(decoded) == pytest.approx(rows.total(), abs=BATCH)
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(strict=True, reason="a kill skips a shuffle buffer, which holds a tenth of this data set")
-def test_a_kill__costs_a_small_epoch_no_more_than_a_run_without_one(tars: list[str]) -> None:
+@pytest.mark.parametrize("killed_at", [5, 30, 53, 63, 85, 120])
+def test_a_kill__costs_a_small_epoch_no_more_than_a_run_without_one(tars: list[str], killed_at: int) -> None:
     dataset = web(tars).with_length(SAMPLES, silent=True)
-    assert_divided(epoch_of(lambda: DataLoader(dataset, BATCH), "killed"))
+    plans = [*SESSION_PLANS["one"] * 2, (0, 1, killed_at), (killed_at + 27, 1, np.inf)]
+    assert_divided(Fleet(3, epochs=1).train(lambda: DataLoader(dataset, BATCH), plans))
 
 
 @pytest.mark.slow
@@ -130,7 +131,7 @@ def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp
         stream = datasets.IterableDataset.from_generator(generate, gen_kwargs=arguments)
     stream = stream.map(lambda row: mapped.append(1) or row)
     rows = epoch_of(lambda: DataLoader(stream.shuffle(), BATCH), lives)  # each learner has another seed
-    assert_divided(rows, was_killed=lives == "killed")
+    assert_divided(rows)
     assert len(mapped) < 1.2 * rows.total(), "only shuffle buffers hold more"
 
 
@@ -251,7 +252,8 @@ def test_a_mix_of_streams__keeps_its_weights__and_repeats_no_source_early(shuffl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shuffled", ["sources", "mix"])
-def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch, request) -> None:
+@pytest.mark.parametrize("steps", [170, 200, 215, 235])
+def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, steps: int, monkeypatch) -> None:
     monkeypatch.setattr("atoll.learner.data.file_feeds.OFFSETS_EVERY_SHARE", 0)
     fleet = Fleet()
     size = 40_000
@@ -266,7 +268,7 @@ def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch, requ
         both = datasets.interleave_datasets(sources, [0.5, 0.5], seed=0)
         return DataLoader(shuffle(both) if shuffled == "mix" else both, BATCH)
 
-    rows.update(before := (site := Site(fleet, make)).rows(200))
+    rows.update(before := (site := Site(fleet, make)).rows(steps))
     site.kill()
     rows.update(Site(fleet, make).rows(1600))
     opened = {row * 8 // size for row in before}
@@ -274,10 +276,22 @@ def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch, requ
     skipped = sum(row * 8 // size in opened for row in range(size) if not rows[row])
     print(f"a buffer of {buffer} rows after the {shuffled}: {repeated} repeated, {skipped} skipped")
     assert repeated == 0
-    assert skipped <= buffer + 2 * 1000, "the stages take 1,000 rows of a source at once"
-    if shuffled == "sources":
-        request.applymarker(pytest.mark.xfail(strict=True, reason="a kill also skips the rows that stages have taken"))
-    assert repeated + skipped <= buffer + 2 * 1000 * (shuffled == "mix"), "a mix takes 1,000 rows of a source at once"
+    assert skipped <= buffer
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [130, 145, 160])
+def test_a_stop__skips_little_more_than_the_buffer_of_a_shuffle_over_many_files(steps: int) -> None:
+    size = 40_000
+    stream = hub_stream(range(size), 40)
+    site = Site(fleet := Fleet(), lambda: DataLoader(stream.shuffle(buffer_size=1000), BATCH))
+    before = site.rows(steps)
+    site.stop()
+    after = Site(fleet, lambda: DataLoader(stream.shuffle(buffer_size=1000), 100)).rows(200)
+    opened = {row // 1000 for row in before}
+    trained = [row for row in before + after if row // 1000 in opened]
+    assert len(trained) == len(set(trained))
+    assert 1000 * len(opened) - len(trained) <= 1000 + 10 * 3 * CHUNK_ROWS, "ten files are read three chunks ahead"
 
 
 @pytest.mark.slow

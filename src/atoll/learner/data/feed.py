@@ -87,6 +87,8 @@ class Feed:
     def __init__(self, files: int) -> None:
         self._pieces_max = lease_pieces_max(files)
         self._lease_cells = LEASE_HEADER_CELLS + SLICE_CELLS * self._pieces_max
+        self.is_run_by_epochs = False
+        """Set by the rank before the reader starts."""
         self.header: Any = RawArray("d", HEADER_CELLS)
         self.offsets: Any = RawArray("q", self._pieces_max)
         """For each piece of the current lease: the offset from which another reader would continue."""

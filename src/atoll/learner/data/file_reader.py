@@ -3,8 +3,7 @@
     files ── chunks of samples ──► the source's stages: shuffle, decode, tokenize ── outputs ──► the loader
 
 The stages' shuffle buffers hold samples that are read, but not trained on. They run empty at the end of each pass, and
-only then is a lease certainly finished. Within a pass, the published offsets include these buffers, so that a stop
-skips their samples instead of repeating others.
+only then is a lease certainly finished. Within a pass, `BufferedSamples` chooses the offsets to publish.
 
 If a file cannot be read, its piece ends there, and the reader reports that and goes on (R49).
 """

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.sources import SampleChunk
 
-OUTPUT_SHARE_MIN = 1 / 8
-"""A pass publishes no offsets until it has output this share of what its buffers hold.
-
-Otherwise a script that often closes its loader would skip far more samples than it trains on.
-"""
 BUFFERED_SHARE = 0.5
 """Share of a lease's outputs that counts toward the epoch while its shuffle buffers are still filling.
 
@@ -25,9 +22,10 @@ It is below 1, so that such leases do not end the run while other learners still
 
 
 class BufferedSamples:
-    """Publishes the offsets of the chunks that have entered the source's stages.
+    """Publishes the offsets from which another reader continues. The shuffle buffers hold about `capacity` samples.
 
-    So a reader that continues there repeats nothing, but skips the shuffle buffers. They hold about `capacity` samples.
+    No offset is exact, because a buffer holds samples of any age. The newest offset repeats nothing, but skips the
+    whole buffer. An offset that lags by the capacity skips about a third of a buffer, and repeats as much.
     """
 
     def __init__(self, feed: Feed, capacity: int) -> None:
@@ -36,8 +34,8 @@ class BufferedSamples:
         self._feed = feed
         self._capacity = capacity
         self._entered_before_pass = 0
-        self._unpublished: dict[int, int] = {}
-        """New offsets by the index of their piece."""
+        self._unpublished = deque[tuple[int, int, int]]()
+        """For each chunk: the value of `entered` after it, the index of its piece, and its end in the file."""
 
     @property
     def released(self) -> int:
@@ -55,15 +53,19 @@ class BufferedSamples:
     def add(self, piece: int, chunk: SampleChunk) -> None:
         """Record that a chunk of the piece with this index enters the stages."""
         self.entered += chunk.samples
-        self._unpublished[piece] = chunk.end
+        self._unpublished.append((self.entered, piece, chunk.end))
 
     def publish_offsets(self, outputs: int) -> None:
-        """Write the offsets into the feed, unless the `outputs` of this pass are still very few."""
-        held = min(self._capacity, self.entered - self._entered_before_pass)
-        if max(self.released, outputs) < OUTPUT_SHARE_MIN * held:
-            return
-        while self._unpublished:
-            piece, offset = self._unpublished.popitem()
+        """Write the offsets into the feed, given the `outputs` of this pass.
+
+        They lag in a run by epochs, which needs every sample, and while a stop would skip more than the pass has used.
+        """
+        used = max(self.released, outputs)
+        held = self.entered - self._entered_before_pass - used
+        has_buffers = self._capacity > 1
+        lag = self._capacity if has_buffers and (self._feed.is_run_by_epochs or used < held) else 0
+        while self._unpublished and self._unpublished[0][0] <= self.entered - lag:
+            _, piece, offset = self._unpublished.popleft()
             self._feed.offsets[piece] = offset
 
     def clear(self) -> None:
