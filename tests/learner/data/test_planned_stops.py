@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from atoll.learner.data.leases import Leases
 from atoll.learner.data.sources import IndexedSource, Raw, in_turns
 from atoll.protocol.config import RunConfig
 from atoll.storage.directory.run_directory import read_settings
@@ -176,23 +175,23 @@ class Rows(IndexedSource):
         return indices.tolist()
 
 
-def test_an_adopted_run__shuffles_within_a_range__equally_at_all_sites(clock, monkeypatch) -> None:
-    monkeypatch.setattr(Leases, "is_adopted", True)
+def test_an_adopted_run__shuffles_within_a_range__equally_at_all_sites(clock) -> None:
     fleet = Fleet(2)
+    fleet.setup = {"is_adopted": True}
     rows = train([site_of(fleet, [Rows()]) for _ in range(2)], 200, clock)
     assert repeats(rows) == 0
     assert np.mean(rows[:160]) == pytest.approx(2000, rel=0.2)
 
 
-def test_a_run_that_version_0_10_adopted__keeps_the_order_within_a_range(clock, monkeypatch) -> None:
+def test_a_run_that_version_0_10_adopted__keeps_the_order_within_a_range(clock) -> None:
     stored = read_settings(Path(__file__).parents[2] / "stored_runs/0.10/paused/run")
     known = RunConfig(run_id="new", fragments=1, interval=1, adopt=1).to_dict()
     assert not RunConfig.from_dict(known).keeps_range_order
     config = RunConfig.from_dict({name: value for name, value in stored.items() if name in known} | {"adopt": 1})
     assert RunConfig.from_dict(config.to_dict()).keeps_range_order
-    monkeypatch.setattr(Leases, "is_adopted", True)
-    monkeypatch.setattr(Leases, "keeps_range_order", True)
-    rows = train([site_of(Fleet(), [Rows()])], 20, clock)
+    fleet = Fleet()
+    fleet.setup = {"is_adopted": True, "keeps_range_order": True}
+    rows = train([site_of(fleet, [Rows()])], 20, clock)
     assert rows == sorted(rows)
 
 

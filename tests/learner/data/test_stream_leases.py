@@ -18,8 +18,8 @@ import webdataset
 from torch.utils.data import DataLoader
 
 from atoll.errors import ConfigError
-from atoll.learner.data import leases
-from atoll.learner.data.leases import Leases
+from atoll.learner.data import site_data
+from atoll.learner.data.leases import ReaderSetup
 from atoll.learner.pytorch.data.hub_source import CHUNK_ROWS
 from atoll.learner.pytorch.data.stream_files import files_of
 from tests.support.data_fleet import SESSION_PLANS, Fleet, Site
@@ -139,8 +139,8 @@ def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp
 def test_hugging_face__with_workers__and_a_stream_that_skips_its_validation_rows() -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(SAMPLES)}).to_iterable_dataset(SHARDS)
     assert_divided(epoch_of(lambda: DataLoader(stream.shuffle(), BATCH, num_workers=2)))
-    assert files_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), Leases()) is None
-    assert files_of(DataLoader(stream.skip(100)), Leases()) is None
+    assert files_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), ReaderSetup()) is None
+    assert files_of(DataLoader(stream.skip(100)), ReaderSetup()) is None
 
 
 @pytest.mark.slow
@@ -320,7 +320,7 @@ def test_sources_with_the_same_file_names__have_their_own_positions(tmp_path: Pa
             (tmp_path / folder / f"{part}.jsonl").write_text("".join(f'{{"row": {row}}}\n' for row in rows))
         return DataLoader(datasets.load_dataset(str(tmp_path / folder), streaming=True, split="train"), BATCH)
 
-    monkeypatch.setattr(leases.time, "monotonic", itertools.count(0, 0.1).__next__)
+    monkeypatch.setattr(site_data.time, "monotonic", itertools.count(0, 0.1).__next__)
     monkeypatch.setattr("atoll.learner.data.file_feeds.OFFSETS_EVERY_SHARE", 0)
     site = Site(fleet := Fleet(), partial(stream, "web", 0))
     rows = site.rows(70)

@@ -36,10 +36,7 @@ def shared_loader(trainer: Any, data_group: Any) -> Any:
 
 
 class _RestartableLoader:
-    """Builds a new torchtitan loader for each pass.
-
-    A new lease may begin before the current position, and torchtitan's loader cannot go back.
-    """
+    """Builds a new torchtitan loader for each pass, because a loader that has ended cannot begin again."""
 
     def __init__(self, trainer: Any, place: Place) -> None:
         self._trainer = trainer

@@ -84,11 +84,10 @@ class Feed:
     failures = _Cell(12)
     """Number of failures that the reader has published."""
 
-    def __init__(self, files: int) -> None:
+    def __init__(self, files: int, *, is_run_by_epochs: bool = False) -> None:
         self._pieces_max = lease_pieces_max(files)
         self._lease_cells = LEASE_HEADER_CELLS + SLICE_CELLS * self._pieces_max
-        self.is_run_by_epochs = False
-        """Set by the rank before the reader starts."""
+        self.is_run_by_epochs = is_run_by_epochs
         self.header: Any = RawArray("d", HEADER_CELLS)
         self.offsets: Any = RawArray("q", self._pieces_max)
         """For each piece of the current lease: the offset from which another reader would continue."""

@@ -156,7 +156,7 @@ class OwnFeed:
 
 
 class FileFeeds:
-    """All feeds of this rank. Except for `receive` and `close_all`, the caller holds `Leases.lock`."""
+    """All feeds of this rank. Except for `receive` and `close_all`, the caller holds `RankData.lock`."""
 
     def __init__(self) -> None:
         self.feeds: dict[FeedId, OwnFeed] = {}
@@ -170,9 +170,6 @@ class FileFeeds:
 
     def add(self, feed_id: FeedId, own: OwnFeed) -> None:
         self.feeds = self.feeds | {feed_id: own}  # A new dictionary, because `close_all` may be reading the old one.
-        is_run_by_epochs = any(other.counts_epochs for other in self.feeds.values())
-        for other in self.feeds.values():
-            other.feed.is_run_by_epochs = is_run_by_epochs
         if self.is_closed:
             own.feed.is_closed = True
 

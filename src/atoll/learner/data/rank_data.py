@@ -88,8 +88,13 @@ class RankData:
         self.usage.is_uneven = is_uneven
         restarts = self._restarts
         keys = [next(self._keys) for _ in sources]
+        by_epochs = any(named.epochs() for named in sources)
+        feeds = [
+            [Feed(len(named.names), is_run_by_epochs=by_epochs) for _ in range(readers.workers)] for named in sources
+        ]
         try:
-            feeds = [self._open_source(key, named, readers) for key, named in zip(keys, sources, strict=True)]
+            for key, named, source_feeds in zip(keys, sources, feeds, strict=True):
+                self._open_source(key, named, source_feeds, readers)
             name_sums = [sum(named.names) for named in sources]
             self._wait_for_first_leases(keys[0], zlib.crc32(repr(name_sums).encode()))
         except BaseException:
@@ -103,15 +108,14 @@ class RankData:
             close=partial(self._close_files, keys),
         )
 
-    def _open_source(self, key: int, named: NamedSource, readers: Readers) -> list[Feed]:
-        """Ask for the first leases of a source, and return its feed for each worker."""
+    def _open_source(self, key: int, named: NamedSource, feeds: list[Feed], readers: Readers) -> None:
+        """Ask for the first leases of a source, which has one of these feeds for each worker."""
         indices = {name: file for file, name in enumerate(named.names)}
         if self.files is not None:
             description = describe_source(key, named.source, indices, readers.ranks * readers.workers)
             with self.lock:
                 self.files.open(description, named.epochs)
                 self._unreadable.open(key, named.source, named.names)
-        feeds = [Feed(len(indices)) for _ in range(readers.workers)]
         for worker, feed in enumerate(feeds):
             own = OwnFeed(
                 feed=feed,
@@ -123,7 +127,6 @@ class RankData:
             )
             with self.lock:
                 self.feeds.add(FeedId(key, readers.rank * readers.workers + worker), own)
-        return feeds
 
     def _agree_on_length(self, own_batches: int) -> int:
         self._own_stream_batches = own_batches
