@@ -72,7 +72,7 @@ class PlanError(RefusedError, SystemExit):
 
 
 class NewPlanError(PlanError):
-    """The run's owner changes its plan, so the script must read its config again."""
+    """The run's owner changes its plan or rolls it back, so the script must read its config or its stream again."""
 
 
 class OtherPlanError(PlanError):

@@ -26,7 +26,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
     module = fit(Module(), tmp_path, max_epochs=3, accumulate_grad_batches=2)
     assert module.validations[:2] == [(0, BATCHES // 2), (1, BATCHES)]
     assert [epoch for epoch, _ in module.validations] == [0, 1, 2]
-    assert module.trainer.callbacks[0].learner._rank.data.rows.dataset_rows == len(DATA), "the data is shared"
+    assert module.trainer.callbacks[0].learner._rank.data.rows.length == len(DATA), "the data is shared"
     assert [step.rate for step in steps[: 3 * BATCHES]] == [0.1] * BATCHES + [0.05] * BATCHES + [0.025] * BATCHES
     assert [step.loss for step in steps] == pytest.approx(module.losses)
     assert {step.tokens for step in steps} == {BATCH}

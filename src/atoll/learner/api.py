@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from atoll.common.script_events import Ended, Ending, Trained, has_launcher, report_end, report_event
-from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, RunError, SyncerLostError
+from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, NewPlanError, RunError, SyncerLostError
 from atoll.learner.arguments import NO_ARGUMENTS, JoinArguments
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.plain import check_no_early_reader
@@ -79,6 +79,8 @@ class BaseLearner:
         """Progress of the run when this learner joined, from 0 to 1."""
         self.data_choice = rank.data.usage.choice
         """The arguments `shared` and `data_weight` of `join`."""
+        self.divide_by = arguments.options.divide_by
+        """The argument `by` that a trainer passes to `batches`."""
         self.agent_cost: AgentCost | None = None
         """CPU time of the agent process, once it has ended."""
         self._rank = rank
@@ -249,6 +251,8 @@ class BaseLearner:
             yield
         except Exception as error:
             self._error = error
+            if isinstance(error, NewPlanError) and self._is_open:
+                self._fail(error)  # This also sets the status with which the script exits.
             raise
 
     def hand_over(self) -> None:

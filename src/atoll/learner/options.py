@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields
 from fnmatch import fnmatchcase
 
 from atoll.common.limits import NAME_PATTERN
-from atoll.common.script_state import DIVIDE_BY, GPU_BUFFER_LIMIT
+from atoll.common.script_state import GPU_BUFFER_LIMIT
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.learner.data.division import Division, check_division
@@ -57,7 +57,7 @@ class JoinOptions:
     accumulation: int = 1
     """Batches per optimizer step. Pass this only if the script divides them by `learner.batch_divisor`."""
     divide_by: Division | None = None
-    """How to divide a stream that Atoll does not know, if a trainer calls `learner.batches` for you. See its `by`."""
+    """The argument `by` that a trainer passes to `learner.batches`. A loop of your own passes that itself."""
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
     tiny_steps: bool = False
@@ -75,7 +75,7 @@ class JoinOptions:
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
         check_site(self.site)
-        check_division("divide_by", self.division)
+        check_division("divide_by", self.divide_by)
         if not isinstance(self.accumulation, int) or not 1 <= self.accumulation <= ACCUMULATION_MAX:
             raise ConfigError(f"accumulation={self.accumulation!r:.60} must be a whole number of batches, 1 or more")
         check_waits(offline_timeout_s=self.offline_timeout_s)
@@ -104,11 +104,6 @@ class JoinOptions:
     def bytes_s(self) -> float:
         """The rate limit in bytes per second; 0: none."""
         return quantity(self.rate_limit, "rate", "rate_limit") if self.rate_limit else 0.0
-
-    @property
-    def division(self) -> Division | None:
-        """`divide_by`, unless `atoll run` has that option."""
-        return os.environ.get(DIVIDE_BY) or self.divide_by
 
     @property
     def gpu_buffer_bytes(self) -> int | None:

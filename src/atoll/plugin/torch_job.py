@@ -146,7 +146,7 @@ class TorchJob(Job):
             loader: A `DataLoader`, the result of `mixed_loader`, or anything else that `learner.batches` accepts.
         """
         assert self._learner is not None, "call job.join before job.batches"
-        batches: Any = self._learner.batches(loader)
+        batches: Any = self._learner.batches(loader, by=self._learner.divide_by)
         self._cleanup.callback(batches.close)
         return iter(batches)
 

@@ -238,7 +238,7 @@ class RunBatches:
 
     def _draw(self) -> Generator[Any, None, None]:
         while self._learner.running:
-            yield from self._learner.batches(self.loader, accumulation=self._accumulation)
+            yield from self._learner.batches(self.loader, accumulation=self._accumulation, by=self._learner.divide_by)
 
 
 def batch_size(batch: Any) -> int | Tensor:

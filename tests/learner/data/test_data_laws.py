@@ -236,3 +236,18 @@ def test_two_loops_with_as_many_other_rows__are_refused(is_bare: bool, dtype: to
     start(seed=0)
     with pytest.raises(ConfigError, match=r"s2 has other data than learner s0 .*--private-data"):
         start(seed=1)
+
+
+def test_a_data_set_with_new_content_in_each_epoch__admits_a_late_site() -> None:
+    length = 10**9  # Steps take no time here, so a minute's lease would span many epochs of less data.
+
+    def loader_of(epoch: int) -> DataLoader:
+        return DataLoader(range(length * epoch, length * (epoch + 1)), 4, shuffle=True)
+
+    fleet = Fleet(epochs=3)
+    first = Site(fleet, lambda: loader_of(0))
+    first.rows(5)
+    first.read(lambda: loader_of(1))
+    rows = first.rows(20) + Site(fleet, lambda: loader_of(1)).rows(20)
+    assert len(set(rows)) == len(rows)
+    assert min(rows) >= length

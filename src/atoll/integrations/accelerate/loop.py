@@ -154,7 +154,7 @@ class Loop(contextlib.ExitStack):
 
     def _batches(self) -> Iterator[Any]:
         accumulation = self._accelerator.gradient_accumulation_steps
-        for batch in self._learner.batches(self._loader, accumulation=accumulation):
+        for batch in self._learner.batches(self._loader, accumulation=accumulation, by=self._learner.divide_by):
             self._batch_size = batch_size(batch)
             yield batch
             self._report()

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import math
 import numbers
+import os
 from collections.abc import Mapping
 from typing import Any
 
+from atoll.common.script_state import DIVIDE_BY
 from atoll.errors import ConfigError
 from atoll.protocol.config import check_choice
 
 DIVISIONS = ("batches", "rows", "seed")
 Division = str | Mapping[Any, float]
 """One of DIVISIONS, or the weight of each data set in a mix."""
+
+
+def default_division() -> str | None:
+    """Return the option `--divide-by` of `atoll run`, which has checked it."""
+    return os.environ.get(DIVIDE_BY) or None
 
 
 def check_division(name: str, by: object) -> None:

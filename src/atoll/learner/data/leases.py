@@ -38,6 +38,8 @@ class ReaderSetup(NamedTuple):
     """Returns the learner's seed."""
     epochs: Callable[[], float] = lambda: 0.0
     """Returns the length of the run in epochs; 0 if it has another unit."""
+    rollbacks: Callable[[], int] = lambda: 0
+    """Returns how often the run was rolled back. That changes on all ranks at the same step."""
     fingerprint: Callable[[Any], Fingerprint] = lambda dataset: ()
     """Returns the fingerprint of a data set whose loader is unknown."""
 

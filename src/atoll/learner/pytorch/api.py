@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from atoll.learner.arguments import JoinArguments
-from atoll.learner.data.division import Division, check_division
+from atoll.learner.data.division import Division, check_division, default_division
 from atoll.learner.data.row_feed import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
@@ -51,7 +51,9 @@ class Learner(TorchLearner):
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
-        rank.data.setup = rank.data.setup._replace(fingerprint=forked_fingerprint)
+        rank.data.setup = rank.data.setup._replace(
+            rollbacks=lambda: rank.status.rollbacks, fingerprint=forked_fingerprint
+        )
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         self._has_surplus_batch = False
         """Whether `batches` has yielded a batch after the end of the run."""
@@ -192,7 +194,7 @@ class Learner(TorchLearner):
                 on purpose.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
-            by: How to divide a stream that Atoll does not know. Default: `JoinOptions.divide_by`, or else "batches".
+            by: How to divide a stream that Atoll does not know. Default: `--divide-by`, or else "batches".
                 With "batches", each learner reads the whole stream, and skips the others' batches. With "rows", it
                 reads only its own rows as `dataset[i]`, and never calls the stream's `__iter__`. A dictionary
                 `{dataset: weight, ...}` does the same for a mix of such data sets. With "seed", each learner passes its
@@ -220,7 +222,7 @@ class Learner(TorchLearner):
             by_epoch=self._by_epoch,
             verify=verify is not False,
             accumulation=accumulation,
-            by=by or self._arguments.options.division,
+            by=by or default_division(),
         )
         with self.record_errors(), contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):

@@ -300,7 +300,7 @@ def test_a_long_skip__says_how_long_it_takes__and_names_the_shortcuts(monkeypatc
     late = site_with(fleet)
     skipped = late.rows()[0] // 4
     [warning] = caplog.messages
-    assert warning.startswith(f"skipping {skipped:,} batches of this stream that others have read takes about 8 min")
+    assert warning.startswith(f"skipping {skipped:,} batches that the run has read takes about 8 min")
     assert "--divide-by rows" in warning
     assert 'by="seed"' in warning
 

@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from atoll.cli.main import main
+from atoll.cli.rollback import checkpoints_of
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
+from tests.support.launched_runs import FAST
 from tests.support.paths import SCRIPTS
 
 CHUNK_ROWS = 25
@@ -31,7 +34,7 @@ def train(start_atoll, folder: Path, kind: str, *launcher: str, by: str = "") ->
 
 def rows_in(folder: Path) -> dict[str, list[int]]:
     return {
-        file.stem: [row for line in file.read_text().splitlines() for row in json.loads(line)]
+        file.stem: [row for line in file.read_text().split("\n")[:-1] for row in json.loads(line)]
         for file in folder.glob("*.rows")
     }
 
@@ -99,6 +102,36 @@ def test_a_script_that_restores_its_loader__is_stopped_for_good__with_the_remedy
     assert output.count("restarting it") == 1
     rows = [row for own in rows_in(tmp_path).values() for row in own]
     assert len(set(rows)) == len(rows)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_rollback__restarts_the_script__which_reads_the_undone_batches_again(
+    start_atoll, tmp_path: Path, ranks
+) -> None:
+    def trained() -> list[int]:
+        return rows_in(tmp_path).get("l1.0", [])
+
+    run = tmp_path / "run"
+    launcher = (*TORCHRUN, "--nproc-per-node", "2") if ranks > 1 else (sys.executable,)
+    script = (*launcher, str(SCRIPTS / "streams.py"), "ignored", str(tmp_path))
+    process = start_atoll("run", "--run", "run", "--steps", "100000", *FAST, "--", *script)
+    wait_for(lambda: len(trained()) > 400 and len(checkpoints_of(run)) > 1, "a checkpoint", of=process, deadline_s=120)
+    slot = checkpoints_of(run)[-1].slot
+    saved = len(trained())
+    wait_for(lambda: len(trained()) > saved + 200, "later steps", of=process)
+    assert main(["pause", str(run)]) == 0
+    before = trained()
+    assert main(["rollback", str(run), "--to", str(slot)]) == 0
+    assert main(["resume", str(run)]) == 0
+    wait_for(
+        lambda: set(before[saved:]) <= set(trained()[len(before) :]), "the undone rows", of=process, deadline_s=120
+    )
+    assert main(["stop", str(run)]) == 0
+    output, _ = process.communicate(timeout=120)
+    assert process.returncode == 0, output
+    assert output.count("restarts to read its config and its data again") == 1
+    assert "Traceback" not in (run / "logs/l1.log").read_text()
 
 
 def write_litdata(folder: Path) -> None:

@@ -111,3 +111,12 @@ def test_a_weighted_mix__keeps_its_weights__and_repeats_nothing__on_unequal_rank
     rows = [row for _ in range(140) for site in sites for row in site.rows()]
     assert len(set(rows)) == len(rows)
     assert sum(row < 4000 for row in rows) / len(rows) == pytest.approx(0.9, abs=0.02)
+
+
+def test_a_validation_between_epochs__needs_no_rows(clock) -> None:
+    fleet = Fleet(epochs=2)
+    fleet.by = "rows"
+    site = Site(fleet, lambda: DataLoader(Library(), 8))
+    site.rows(3)
+    site.read(lambda: DataLoader(WithoutRows(), 4))
+    assert site.rows() == [0, 1, 2, 3]

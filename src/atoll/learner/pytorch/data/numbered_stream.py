@@ -12,7 +12,6 @@ import logging
 import math
 import time
 import zlib
-from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,7 +21,7 @@ from torch.utils._pytree import tree_map_only
 
 from atoll.common.script_events import ActivityReporter
 from atoll.common.units import duration
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, NewPlanError
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.row_feed import RowFeed
 from atoll.learner.data.streams import END, RepeatedStream, batch_count, no_batches
@@ -43,18 +42,12 @@ def peek(stream: RepeatedStream, count: int) -> list[Any]:
     """Return a stream's next batches, which it still yields afterward."""
     # A loader may write each batch into the same buffer.
     batches = [tree_map_only((Tensor, np.ndarray), _copy, batch) for batch in itertools.islice(stream.batches, count)]
-    stream.batches = _after(deque(batches), stream.batches)
+    stream.batches = itertools.chain(iter(batches), stream.batches)
     return batches
 
 
 def _copy(array: Any) -> Any:
     return array.clone() if isinstance(array, Tensor) else array.copy()
-
-
-def _after(first: deque[Any], rest: Iterator[Any]) -> Iterator[Any]:
-    while first:
-        yield first.popleft()
-    yield from rest
 
 
 def first_window(stream: RepeatedStream) -> Window:
@@ -69,7 +62,7 @@ def check_ranks_differ(window: Window, leases: Leases) -> None:
     if leases.setup.rank > 0 and columns and is_like_first_rank:
         raise ConfigError(
             f"rank {leases.setup.rank} gets the same batches from its stream as rank 0; let the stream yield "
-            f"islice(samples, rank, None, ranks), or {BY_ROWS}. If the loop divides each batch, pass verify=False"
+            f"islice(samples, rank, None, ranks); {BY_ROWS}; if the loop divides each batch, pass verify=False"
         )
 
 
@@ -102,6 +95,7 @@ class NumberedStream:
         self._next_number = 0
         self._window: Window = []
         self._has_warned = False
+        self._rollbacks = leases.setup.rollbacks()
         self.batches = self._leased_batches()
 
     @property
@@ -125,6 +119,8 @@ class NumberedStream:
                     continue  # The learner has read this batch in an outage.
                 self._skip_to(number, feed)
                 yield self._read(feed)
+                if self._leases.setup.rollbacks() != self._rollbacks:
+                    raise NewPlanError("the run was rolled back, and a stream cannot go back; start this script again")
                 if not feed.is_open:  # The script has read other data, and returns to this stream.
                     break
 
@@ -162,8 +158,8 @@ class NumberedStream:
         self._has_warned = True
         _log.warning(
             "%s",
-            f"skipping {batches:,} batches of this stream that others have read takes about "
-            f"{duration(batches * batch_s)}; to skip nothing, {BY_ROWS}. Otherwise, {BY_SEED}",
+            f"skipping {batches:,} batches that the run has read takes about {duration(batches * batch_s)}. A shortcut "
+            f"skips nothing, but starts the data over: {BY_ROWS}; {BY_SEED}",
         )
 
 

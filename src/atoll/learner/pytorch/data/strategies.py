@@ -173,13 +173,19 @@ class Streams:
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
         """Return a stream over leased files; None if the loader has no known files, or is a validation."""
         leases = self._leases
-        files = files_of(request.loader, leases.setup, request.by)
+        is_between_epochs = request.by_epoch and leases.reading.is_divided
+        try:
+            files = files_of(request.loader, leases.setup, request.by)
+        except ConfigError:
+            if is_between_epochs:
+                return None  # `--divide-by` also reaches a validation, which needs no rows.
+            raise
         if files is None or not can_lease(files):
             return None
         epochs = partial(self._counted_epochs, by_epoch=request.by_epoch)
         stream = LeasedStream(request.loader, files, batch_count(request.loader), self._seeds.draw(), leases, epochs)
         has_same_files = self._leased is not None and self._leased.names == stream.names
-        if request.by_epoch and leases.reading.is_divided and not has_same_files:
+        if is_between_epochs and not has_same_files:
             return None  # Other files between the epochs of a script are a validation.
         self.close_files()
         self._leased = stream
@@ -228,14 +234,17 @@ class SharedDataset:
     def _describe(self, request: LoopRequest) -> DataSet:
         """Return the properties by which the syncer recognizes the loader's data set."""
         loader = request.loader
-        rows = rows_of(loader)
-        # A script with epochs may create the same data set again for each.
-        may_be_same = loader.dataset is self._dataset or request.by_epoch
-        if self._description is None or not may_be_same or rows != self._description.rows:
+        if (
+            self._description is None
+            or loader.dataset is not self._dataset
+            or rows_of(loader) != self._description.rows
+        ):
             fingerprint = data_fingerprint(loader) if request.verify else ()
-            self._description = DataSet(rows, fingerprint, is_strict=request.verify)
-            self._replay = None
-        self._dataset = loader.dataset
+            description = DataSet(rows_of(loader), fingerprint, is_strict=request.verify)
+            if description != self._description:  # A script may create the same data set again for each epoch.
+                self._replay = None
+            self._description = description
+            self._dataset = loader.dataset
         return self._description
 
     def _replayed_batches(self, request: LoopRequest, dataset: DataSet, ranks: int) -> Iterator[CountedBatch]:

@@ -66,8 +66,8 @@ def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -
     if layouts and not any(_has_same_batching(layout, ours) for layout in layouts):
         return (
             f"learner {name} reads its stream with {_describe(ours)}, but the run with {_describe(layouts[0])}, so "
-            f"samples would repeat; use the run's numbers. Or, at all sites: {BY_ROWS}; for a weighted mix, pass "
-            "by={dataset: weight, ...}"
+            f"samples would repeat; use the run's numbers. Or start the data over at all sites: {BY_ROWS}; "
+            "for a weighted mix, pass by={dataset: weight, ...}"
         )
     for source in streams:
         if source.layout and _has_same_first_batches(source, dataset):
