@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import sys
 from dataclasses import replace
 
 from atoll.protocol.messages import LOCAL_STATE, NOTE_LENGTH_MAX, NOTES_MAX, WASTED, Note, Report, Topic
@@ -11,6 +13,12 @@ from atoll.protocol.validation import one_line
 _log = logging.getLogger("atoll")
 _notes: list[Note] = []
 """Topic and text of each note since this process last called `join`."""
+
+
+def inform(text: str) -> None:
+    """Print a line that is no warning, which `logging` would hide by default."""
+    with contextlib.suppress(OSError, ValueError):  # The script may have closed stderr.
+        print(f"atoll: {text}", file=sys.stderr, flush=True)
 
 
 def note(text: str, about: Topic = "") -> None:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 import atoll
 from atoll.errors import ConfigError
@@ -236,6 +236,18 @@ def test_two_loops_with_as_many_other_rows__are_refused(is_bare: bool, dtype: to
     start(seed=0)
     with pytest.raises(ConfigError, match=r"s2 has other data than learner s0 .*--private-data"):
         start(seed=1)
+
+
+@pytest.mark.parametrize("width", [1, 2, 50])
+def test_floats_that_differ_only_by_an_offset__are_other_data(width: int) -> None:
+    def loader_of(offset: float) -> DataLoader:
+        return DataLoader(TensorDataset(torch.arange(4000.0)[:, None].repeat(1, width) + offset), 4)
+
+    fleet = Fleet()
+    Site(fleet, lambda: loader_of(0)).step()
+    Site(fleet, lambda: loader_of(1e-3)).step()
+    with pytest.raises(ConfigError, match="private-data"):
+        Site(fleet, lambda: loader_of(10_000)).step()
 
 
 def test_a_data_set_with_new_content_in_each_epoch__admits_a_late_site() -> None:

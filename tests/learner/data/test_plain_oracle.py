@@ -143,7 +143,6 @@ LATE_AND_KILLED = (
 )
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
 @settings(
     max_examples=settings().max_examples // 4,
     derandomize=True,
@@ -158,8 +157,27 @@ LATE_AND_KILLED = (
 @example(recipe=Recipe(filters=True, is_indexable=True), story=LATE_AND_KILLED)
 @example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS), story=LATE_AND_KILLED)
 @example(recipe=Recipe(State.NEXT_SHARD, Shuffle.BY_COUNTER, keeps_workers=True), story=LATE_AND_KILLED)
-def test_any_stream__trains_on_the_samples_of_the_plain_script__or_is_refused(workers, recipe, story, clock) -> None:
-    recipe = recipe._replace(workers=workers)
+def test_any_stream__trains_on_the_samples_of_the_plain_script__or_is_refused(recipe, story, clock) -> None:
+    check_against_plain_script(recipe, story, clock)
+
+
+@pytest.mark.slow
+@settings(  # Each pass of each rank forks its workers, so an example takes about half a minute.
+    max_examples=4,
+    derandomize=True,
+    deadline=None,
+    phases=[Phase.explicit, Phase.generate],
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
+)
+@given(recipe=RECIPES, story=stories())
+@example(recipe=Recipe(State.OWN_GENERATOR), story=LATE_AND_KILLED)
+@example(recipe=Recipe(holds_out_every=50, is_indexable=True), story=LATE_AND_KILLED)
+@example(recipe=Recipe(State.NEXT_SHARD, Shuffle.BY_COUNTER, keeps_workers=True), story=LATE_AND_KILLED)
+def test_any_stream_with_workers__trains_on_the_samples_of_the_plain_script(recipe, story, clock) -> None:
+    check_against_plain_script(recipe._replace(workers=2), story, clock)
+
+
+def check_against_plain_script(recipe: Recipe, story, clock) -> None:
     founders, events = story
     oracle = list(plain_passes(recipe))
     run = Run(Script(lambda place: loader_of(recipe, place), samples=oracle[0].total()), founders, clock, STEP_S)

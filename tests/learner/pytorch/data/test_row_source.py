@@ -60,7 +60,7 @@ def test_all_rows__are_found__although_len_may_count_one_rank(ranks: int, counte
 
 def test_rows_beyond_the_len__are_refused__and_the_remedy_holds_them_out() -> None:
     dataset = Library(rows=ROWS - 10)
-    with pytest.raises(ConfigError, match=r"len of Library is 6,391, but its indices do not end there.*Subset"):
+    with pytest.raises(ConfigError, match=r"len of Library is 6,391, but that index raises no IndexError.*Subset"):
         files_of(DataLoader(dataset, 8), ReaderSetup(), "rows")
     fleet = Fleet()
     fleet.by = {Subset(dataset, range(ROWS - 10)): 1}

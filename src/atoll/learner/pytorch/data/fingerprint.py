@@ -41,6 +41,8 @@ class Field(NamedTuple):
     """Checksums of each pair of adjacent tokens or words, and of a coarse summary of its floats."""
     first_integer: int = 0
     """Its first value if that is an integer, which shows whether the field is a counter."""
+    magnitude: int = 0
+    """Checksum of the rough size of its floats. The shingles ignore an offset that all of them have."""
 
 
 def data_fingerprint(loader: Any) -> Fingerprint:
@@ -63,7 +65,16 @@ def _rows_fingerprint(dataset: Any, options: dict[str, Any]) -> Fingerprint:
         return ()
     rows = len(indices)
     stable = {name: column[:rows] for name, column in _columns(reads).items() if column[:rows] == column[rows:]}
-    return _fingerprint(stable)
+    return _fingerprint(stable | _magnitudes(stable))
+
+
+def _magnitudes(columns: dict[str, list[Field]]) -> dict[str, list[Field]]:
+    """Return a further column for each field of floats. The fingerprints in stored runs may lack these."""
+    return {
+        f"{FLOATS}size of {name}"[:FIELD_LENGTH_MAX]: [Field(0, frozenset({field.magnitude})) for field in column]
+        for name, column in columns.items()
+        if name.startswith(FLOATS)
+    }
 
 
 def window_fingerprint(batches: list[dict[str, Field]]) -> Fingerprint:
@@ -157,11 +168,14 @@ def _field(name: Any, value: Any) -> tuple[str, Field]:
     values = list(itertools.islice(_values(value), VALUES_MAX))
     non_floats = [item for item in values if not isinstance(item, float)]
     floats = np.array([item for item in values if isinstance(item, float)])
-    shingles = [*itertools.pairwise([None, *non_floats]), _summarize_floats(floats[np.isfinite(floats)])]
+    finite = floats[np.isfinite(floats)]
+    shingles = [*itertools.pairwise([None, *non_floats]), _summarize_floats(finite)]
+    magnitude = _checksum(f"{np.abs(finite).sum():.1e}")
     has_only_floats = bool(values) and not non_floats
     label = f"{FLOATS}{name}" if has_only_floats else str(name)
     first_integer = values[0] if values and isinstance(values[0], int) else 0
-    return label[:FIELD_LENGTH_MAX], Field(_checksum(values), frozenset(map(_checksum, shingles)), first_integer)
+    field = Field(_checksum(values), frozenset(map(_checksum, shingles)), first_integer, magnitude)
+    return label[:FIELD_LENGTH_MAX], field
 
 
 def _summarize_floats(floats: np.ndarray) -> str:

@@ -76,8 +76,8 @@ def row_mix(chain: list[Any], by: Division, ranks: int) -> SourceMix:
         sizes = list(DataLoader(_Sizes(list(weights)), None, **worker_options(loader)))
     if not all(rows for rows, _ in sizes):
         raise ConfigError(
-            f"the len of {type(chain[-1]).__name__} is {len(chain[-1]):,}, but its indices do not end there; state its "
-            "rows: by={torch.utils.data.Subset(dataset, range(ROWS)): 1}"
+            f"the len of {type(chain[-1]).__name__} is {len(chain[-1]):,}, but that index raises no IndexError; "
+            "state its rows: by={torch.utils.data.Subset(dataset, range(ROWS)): 1}"
         )
     total = sum(weights.values())
     parts = zip(weights, sizes, strict=True)

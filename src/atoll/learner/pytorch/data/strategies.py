@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 import random
 import zlib
@@ -18,7 +17,7 @@ from atoll.learner.data.division import Division
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
-from atoll.learner.notes import note_waste
+from atoll.learner.notes import inform, note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.learner.pytorch.data.numbered_stream import NumberedStream, check_ranks_differ, first_window, peek
 from atoll.learner.pytorch.data.own_generators import OwnGenerators, rank_seeds_of
@@ -29,7 +28,6 @@ from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
 from atoll.protocol.data_messages import DataSet
 from atoll.protocol.messages import Draw
 
-_log = logging.getLogger("atoll")
 UNDIVIDED = (
     "Atoll cannot divide this loader, so each learner draws from it independently: an epoch covers about 75% of the "
     "data with two learners, and 63% with many. Use a DataLoader over a map-style data set"
@@ -168,7 +166,7 @@ class Streams:
 
     def _log_division(self, unit: str) -> None:
         if self._leases.setup.rank == 0:
-            _log.info("the sites divide this stream by %s", unit)
+            inform(f"the sites divide this stream by {unit}")
 
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
         """Return a stream over leased files; None if the loader has no known files, or is a validation."""
