@@ -141,6 +141,9 @@ class Environment:
         """Called after the syncer has handled an event and executed its actions."""
         self.checkers.after_syncer(event)
 
+    def restart_later(self, spec: LearnerSpec) -> None:
+        """Start a learner again that has left to take another share, as its launcher does."""
+
     def after_learner(self, learner: Any) -> None:
         """Called after a learner has passed a step boundary."""
         self.checkers.after_learner(learner)

@@ -18,6 +18,7 @@ from atoll.learner.machine.events import (
     CaptureSeed,
     CopyOut,
     End,
+    EndKind,
     LearnerEvent,
     ModelAction,
     Revert,
@@ -103,6 +104,10 @@ class Agent(Protocol):
 class SimLearner:
     """One session of a learner, and the `Host` of its core during that session."""
 
+    _was_asked_to_restart = False
+    step_tokens: int
+    """Tokens of the step that it is training."""
+
     def __init__(self, world: Environment, agent: Agent, session: SessionId, before: SimLearner | None = None) -> None:
         """Start a session. If it replaces the session `before`, it reuses that session's core and reader (R28)."""
         self._world = world
@@ -149,8 +154,8 @@ class SimLearner:
 
     @property
     def terminated(self) -> bool:
-        """Whether it has received SIGTERM."""
-        return self._shutdown is not None
+        """Whether it has received SIGTERM, or the syncer has asked it to restart."""
+        return self._shutdown is not None or self._was_asked_to_restart
 
     @property
     def queued(self) -> Iterable[LearnerEvent]:
@@ -310,6 +315,8 @@ class SimLearner:
         self.alive = False
         if not action.ok:
             self.agent.die()
+        elif action.kind is EndKind.NEW_SHARE:
+            self._world.restart_later(self.agent.spec)
 
     # ------------------------------------------------------------ steps and waits
 
@@ -326,6 +333,7 @@ class SimLearner:
             self._waits.wait_for(cause, now_ns)
             return
         self._waits.end(now_ns)
+        self.step_tokens = self.agent.spec.step_tokens(self.machine.run_progress.accumulation)
         self._world.checkers.waits.begins(self)
         self._world.clock.call_after(self._step_ns(), self._stepped)
 
@@ -340,7 +348,7 @@ class SimLearner:
         factor = self.slow * (1 + spec.jitter * self._chance.uniform(-1, 1))
         if spec.tail and self._chance.random() < spec.tail:
             factor *= TAIL_FACTOR
-        return spec.step_ns * factor
+        return spec.step_ns * factor * (self.step_tokens / spec.tokens)
 
     def _wake(self) -> None:
         self.agent.when_awake(self._check_events)
@@ -368,13 +376,14 @@ class SimLearner:
         self._shut_down()
         if not self.alive:
             return
-        tokens = self.agent.spec.tokens
+        tokens = self.step_tokens
         decay = NO_DECAY
         if self.machine.counts_steps:
             self._world.checkers.steps(self)
             decay = self.body.step(tokens) or NO_DECAY
             self.reader.usage.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None
             self._read_batch()
+        self._was_asked_to_restart |= self.machine.run_progress.must_restart
         self._call_core(self._core.step, tokens, 1.0, decay)
         self._world.after_learner(self)
         if self.machine.waiting is not None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from atoll.learner.recipe_share import ConfigRecipe, compute_share
 from atoll.protocol.config import NO_LENGTH, Length
-from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Hello
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
@@ -30,7 +31,7 @@ class LearnerSpec:
     tail: float = 0.0
     """Share of steps that take TAIL_FACTOR times as long."""
     tokens: int = 1000
-    """Tokens per step."""
+    """Tokens per step. With a share of a recipe's batch, the step time is proportional to that share instead."""
     recipe: DeclaredRecipe | None = None
     """The recipe that its program declares."""
     length: Length = NO_LENGTH
@@ -66,6 +67,26 @@ class LearnerSpec:
     """Steps for which a capture waits on the device, because the host runs ahead of it. It needs `copy_ns` too."""
     link_jitter: float = 0.0
     """Largest relative deviation of the time that each chunk of a transfer takes."""
+
+    def with_share(self, options: RecipeOptions) -> LearnerSpec:
+        """Return this learner with the share that a new process chooses, if its recipe lets it choose."""
+        declared = self.recipe
+        if declared is None or declared.choice is None:
+            return self
+        recipe = ConfigRecipe(
+            site_batch=declared.choice.configured,
+            batch_tokens=declared.batch_tokens,
+            length=Length(tokens=declared.tokens),
+            is_elastic=declared.choice.is_elastic,
+        )
+        return replace(self, recipe=compute_share(recipe, options).recipe)
+
+    def step_tokens(self, accumulation: int) -> int:
+        """Return the tokens of a step, given the accumulation in the syncer's `Progress`."""
+        if self.recipe is None or self.recipe.choice is None:
+            return self.tokens
+        chosen = self.recipe.choice.chosen
+        return replace(chosen, accumulation=accumulation or chosen.accumulation).tokens
 
     def hello(self, tensors: tuple[TensorSpec, ...], fingerprint: str = "") -> Hello:
         """Return the first message of this learner, for a model with these tensors."""

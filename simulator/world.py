@@ -25,6 +25,7 @@ from simulator.syncer import SimSyncer
 
 __all__ = ["MS", "LearnerSpec", "S", "Unchecked", "World"]
 EVENTS_MAX = 20_000_000
+RESTART_NS = 10 * S
 
 
 def even_layout(fragments: int, values: int) -> Layout:
@@ -119,7 +120,7 @@ class World(Environment):
 
     def start_process(self, spec: LearnerSpec) -> SimAgent:
         """Start another process under a name that may be in use; it takes over only if the first one is gone."""
-        agent = SimAgent(self, self.syncer, spec)
+        agent = SimAgent(self, self.syncer, spec.with_share(self.syncer.core.recipe_options))
         self.processes.append(agent)
         agent.start()
         return agent
@@ -136,6 +137,9 @@ class World(Environment):
             agent.learner.die()
         if back_after_ns is not None:
             self.clock.call_after(back_after_ns, lambda: self.join(agent.spec))
+
+    def restart_later(self, spec: LearnerSpec) -> None:
+        self.clock.call_after(RESTART_NS, lambda: self.join(spec))
 
     def hang(self, name: str, for_ns: int) -> None:
         """Block the training thread while its agent runs on, as compilation, garbage collection or a debugger do."""

@@ -50,6 +50,9 @@ class Row(NamedTuple):
 
 ROWS = {
     "far-2": Row("2 sites", "2"),
+    "far-4": Row("4 sites", "4"),
+    "unexpected": Row("4 sites, of which 1 is expected", "1-4"),
+    "come-and-go": Row("2 sites that grow to 8 and shrink again, twice", "2-8"),
     "near-8": Row("8 sites", condition="near"),
     "far-8": Row("8 sites"),
     "long": Row("8 sites, 6,144 steps", steps=6144),

@@ -58,6 +58,8 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "8-thin": ("8 equal, all on slow links", (THIN,) * 8),
     "strong-thin": ("1 on a slow link + 1 slow", (THIN, SLOW)),
     **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (8, 16)},
+    "1-4": ("1, and 3 unexpected", tuple(Machine(elastic=True, joins_at=step) for step in (0, 24, 48, 72))),
+    "2-8": ("2, and 8 by day", (Machine(elastic=True),) * 2 + (Machine(elastic=True, borrowed=True),) * 6),
     "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
     "private": ("2 sites with private data", (SITE_A, SITE_B)),
     "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),

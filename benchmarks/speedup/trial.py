@@ -20,12 +20,15 @@ from torch import nn
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, has_muon, is_scalable
+from atoll.method.batch_share import SiteBatch
 from atoll.method.inner_lr import warmup_factor
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import INTERVAL, Length, Method, settings_of
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import Announce, SessionId
 from atoll.protocol.recipe import TINY_LR, Recipe
+from atoll.protocol.shares import BatchChoice
 from atoll.protocol.site_changes import site_changes
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SimilarityLine, SlotLine
 from atoll.syncer.first_join import NewRun, decide_run
@@ -73,6 +76,8 @@ class Machine:
     """The site, 0 or 1, whose private data it has; None: all data is shared."""
     every_row: int = 1
     """Stride with which it samples the rows of its data."""
+    elastic: bool = False
+    """Whether it takes the share that the syncer gives it. `batch` is then the batch for which `speed` holds."""
     fault: str = ""
     """One of faults.FAULTS."""
 
@@ -328,7 +333,7 @@ def _follow_days(world: World, trial: Trial, borrowed: Sequence[LearnerSpec], *,
 
 def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -> LearnerSpec:
     script = _script(trial, machine, task)
-    divisor = site_changes(run.config, run.plan, script.own_batch).batch_divisor
+    divisor = site_changes(run.config, run.plan, script.own_batch, run.plan.sites).batch_divisor
     machine = replace(machine, batch=machine.batch / divisor, speed=machine.speed * divisor)
     default_bytes_per_s = sum(run.layout.payload_sizes("bf16")) / (INTERVAL * trial.step_ns / S)
     spec = LearnerSpec(
@@ -342,6 +347,12 @@ def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -
         holds_version_0=True,
         private=machine.site is not None,
     )
+    if machine.elastic:
+        row = SiteBatch(row_tokens=task.row_tokens, replicas=1, micro_rows=1)
+        choice = BatchChoice(row, row, is_elastic=True)
+        spec = replace(
+            spec, recipe=DeclaredRecipe(run.plan.length.tokens, run.plan.batch_tokens, row.tokens, 0, choice)
+        )
     if trial.condition is not None:
         spec = trial.condition.apply_to(spec, run.layout)
     if not machine.thin:

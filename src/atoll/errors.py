@@ -72,7 +72,7 @@ class PlanError(RefusedError, SystemExit):
 
 
 class NewPlanError(PlanError):
-    """The run's owner changes its plan or rolls it back, so the script must read its config or its stream again."""
+    """The script must restart: for a new plan, for another share of the batch, or to read its stream again."""
 
 
 class OtherPlanError(PlanError):

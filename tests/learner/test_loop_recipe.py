@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from atoll.learner.arguments import JoinArguments, LoopBatch
 from atoll.learner.options import JoinOptions
 from atoll.protocol.config import Length
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
+from atoll.protocol.shares import BatchChoice
 from tests.support.processes.child import Start
 from tests.support.real_runs import address_of
 from tests.support.tapes import tape_lines
@@ -45,7 +47,11 @@ def test_the_share_of_two_ranks(monkeypatch, arguments: dict, options, accumulat
     monkeypatch.setattr(recipe_share, "_options_in", lambda _: options)
     joined = JoinArguments(**{"length": Length(steps=40), "batch": LoopBatch(64, 8)} | arguments)
     share = recipe_share.share_of_loop(joined, "syncer:7700", data_ranks=2, is_private=False)
-    assert share == (length, None if declared is None else DeclaredRecipe(*declared, options.learners), accumulation)
+    assert (share.length, share.batch.accumulation) == (length, accumulation)
+    if declared is None:
+        assert share.recipe is None
+    else:
+        assert share.recipe == DeclaredRecipe(*declared, options.learners, BatchChoice(ANY, share.batch))
     assert recipe_share.share_of_loop(joined, "", data_ranks=2, is_private=True).recipe is None
 
 

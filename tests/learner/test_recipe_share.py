@@ -20,6 +20,7 @@ from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions, recipe
 from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
 from atoll.protocol.plan import Proposal, plan_conflict
 from atoll.protocol.recipe import Recipe
+from atoll.protocol.shares import BatchChoice
 from atoll.syncer.first_join import config_in, decide_run, plan_options_in
 from atoll.tensors.layout import TensorSpec
 from atoll.testing.waiting import wait_for
@@ -28,7 +29,7 @@ from tests.support.first_join import first_join
 
 SITE = SiteBatch(row_tokens=16, replicas=2, micro_rows=4)
 RECIPE = ConfigRecipe(site_batch=SITE, batch_tokens=1024, length=Length(steps=240))
-DECLARED = DeclaredRecipe(240 * 1024, 1024, 512, learners=2)
+DECLARED = DeclaredRecipe(240 * 1024, 1024, 512, 2, BatchChoice(SITE, replace(SITE, accumulation=4)))
 
 
 @pytest.mark.parametrize(
@@ -37,7 +38,14 @@ DECLARED = DeclaredRecipe(240 * 1024, 1024, 512, learners=2)
 def test_the_accumulation__falls_before_the_micro_batch(learners: int, accumulation: int, micro_rows: int) -> None:
     batch, recipe = compute_share(RECIPE, RecipeOptions(True, learners))
     assert (batch.accumulation, batch.micro_rows) == (accumulation, micro_rows)
-    assert recipe == DECLARED._replace(own_batch_tokens=accumulation * micro_rows * 32, learners=learners)
+    assert recipe == DeclaredRecipe(
+        240 * 1024, 1024, accumulation * micro_rows * 32, learners, BatchChoice(SITE, batch)
+    )
+
+
+def test_a_site_that_must_keep_the_runs_micro_batch__only_accumulates_less() -> None:
+    batch, _ = compute_share(RECIPE, RecipeOptions(True, 16, micro_learners=1))
+    assert (batch.accumulation, batch.micro_rows) == (1, 4)
 
 
 @given(st.floats(1, 3000), st.integers(1, 5), st.integers(1, 4), st.integers(1, 3), st.integers(1, 3))
@@ -72,7 +80,8 @@ def test_a_length_in_samples__does_not_grow_with_the_option() -> None:
 
 def test_a_batch_per_device__is_the_recipe_only_for_one_learner() -> None:
     per_device = replace(RECIPE, batch_tokens=None)
-    assert compute_share(per_device, RecipeOptions(True, 1)) == (SITE, (240 * 128, 128, 128, 1))
+    assert compute_share(per_device, RecipeOptions(True, 1)) == (SITE, (240 * 128, 128, 128, 1, (SITE, SITE, False)))
+    assert compute_share(per_device, RecipeOptions(True, 2, plan_batch_tokens=1024)).recipe == DECLARED
     with pytest.raises(ConfigError, match="among 2 learners; start the run with --recipe-batch-tokens"):
         compute_share(per_device, RecipeOptions(True, 2))
 

@@ -113,11 +113,8 @@ def test_an_expired_ticket__is_a_problem__but_a_revoked_one_is_not(is_revoked: b
     assert is_revoked or "`atoll ticket`" in status(view).warnings[0]
 
 
-@pytest.mark.parametrize(("tokens", "ratio"), [(4000, "4.0"), (250, "0.25")])
-def test_a_far_batch__is_a_problem_from_the_start__through_a_restart__and_in_the_summary(
-    tokens: int, ratio: str, tmp_path: Path
-) -> None:
-    world = make_world(equal(2, tokens=tokens), **RECIPE | {"tokens": 200 * tokens})
+def test_a_far_batch__is_a_problem_from_the_start__through_a_restart__and_in_the_summary(tmp_path: Path) -> None:
+    world = make_world(equal(2, tokens=4000), **RECIPE | {"tokens": 200 * 4000})
     world.at(4 * S, lambda: world.syncer.die(S))
     for at_s in (1, 5.01, 8):
         assert "warning recipe" in problems(view_at(world, at_s))
@@ -125,7 +122,7 @@ def test_a_far_batch__is_a_problem_from_the_start__through_a_restart__and_in_the
     view = fold(tape_of(world))
     summary = close_run(write_tape(tmp_path, tape_of(world)), view, is_paused=False)
     [problem] = summary["problems"]
-    assert float(problem["text"].split(" times")[0].split()[-1]) == pytest.approx(float(ratio), rel=0.2)
+    assert float(problem["text"].split(" times")[0].split()[-1]) == pytest.approx(4, rel=0.2)
     assert "restart" not in problem["text"]
     assert f"problem    {problem['text']}" in closing_lines(tmp_path, summary, view)
 

@@ -16,7 +16,6 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length
-from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.initial_weights import RANDOM_WEIGHTS, InitialWeights, WeightsOrigin
 from atoll.protocol.messages import Announce, Draw, LearnerMessage, Report, SiteNetwork
 from atoll.protocol.plan import PlanOptions
@@ -259,35 +258,9 @@ def test_a_strong_site_with_a_small_batch__gets_a_length_in_tokens() -> None:
     await_health(world, every_s=2)
 
 
-def sites_of_recipe(count: int, planned: int) -> list[LearnerSpec]:
-    """Return sites that each train their share of a batch that is divided among `planned` sites."""
-    share = 12_000 // planned
-    return equal(count, tokens=share, recipe=DeclaredRecipe(10**9, 12_000, share, planned))
-
-
-@pytest.mark.parametrize(("count", "planned"), [(3, 1), (1, 4)])
-def test_a_far_batch__is_divided_among_the_present_sites(count: int, planned: int) -> None:
-    world = make_world(sites_of_recipe(count, planned), steps=0, expected=planned)
-    text = await_alert(world, ProblemKind.BATCH, every_s=10)
-    assert re.search(rf"--new-recipe --expected-learners (N|{count})`", text)
-    change_plan(world, PlanOptions(sites=count))
-    for spec in sites_of_recipe(count, count):
-        world.join(spec)
-    await_health(world)
-
-
-def test_a_small_batch__gets_its_missing_sites() -> None:
-    first, *others = sites_of_recipe(4, 4)
-    world = make_world([first], steps=0, expected=4)
-    assert "start the others" in await_alert(world, ProblemKind.BATCH, every_s=10)
-    for spec in others:
-        world.join(spec)
-    await_health(world, every_s=2)
-
-
-def test_sites_with_small_fixed_batches__get_larger_ones() -> None:
-    world = make_world(equal(2, tokens=250), steps=0, tokens=10**9, recipe_batch_tokens=2000)
-    assert "a larger batch" in await_alert(world, ProblemKind.BATCH)
+def test_expected_sites_whose_batches_are_too_large__get_smaller_ones() -> None:
+    world = make_world(equal(2, tokens=2000), steps=0, tokens=10**9, recipe_batch_tokens=2000)
+    assert "a smaller microbatch" in await_alert(world, ProblemKind.BATCH)
     for name in ("l0", "l1"):
         restart(world, name, tokens=1000)
     await_health(world)
@@ -511,7 +484,7 @@ FOLLOWED_BY: dict[Kind, str] = {
     ProblemKind.SHARD: "test_a_frozen_shard__is_not_blamed_on_the_sites",
     ProblemKind.TICKET: "test_expiry__is_announced__and_an_extension_keeps_the_job",
     ProblemKind.FILES: "test_a_damaged_file__is_named_and_skipped__until_it_is_repaired",
-    ProblemKind.BATCH: "test_a_far_batch__is_divided_among_the_present_sites",
+    ProblemKind.BATCH: "test_expected_sites_whose_batches_are_too_large__get_smaller_ones",
     ProblemKind.LEARNING_RATE: "test_a_site_that_missed_an_edit__is_corrected",
     ProblemKind.OPTIMIZER: "test_a_site_that_missed_an_edit__is_corrected",
 }

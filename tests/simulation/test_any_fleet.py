@@ -123,9 +123,9 @@ def test_tokens_that_a_rollback_discards__are_trained_again() -> None:
     assert compare_with_recipe(fold(tape_of(world))).trained_tokens == pytest.approx(kept_tokens, rel=0.005)
 
 
-@pytest.mark.parametrize(("sites", "advice"), [(1, "0.5 times the recipe's"), (2, None), (4, "2.0 times the recipe's")])
+@pytest.mark.parametrize(("sites", "advice"), [(1, None), (2, None), (4, "2.0 times the recipe's")])
 def test_the_summary__says_if_the_batch_of_the_fleet_is_far_from_the_recipe(sites: int, advice: str | None) -> None:
-    world = recipe_world([LearnerSpec(name=f"l{index}", tokens=3200) for index in range(sites)], expected=2)
+    world = recipe_world([LearnerSpec(name=f"l{index}", tokens=3200) for index in range(sites)])
     world.run()
     found = summary_findings(fold(tape_of(world)), "run")
     assert [advice in finding.text for finding in found] == ([] if advice is None else [True])
@@ -135,9 +135,8 @@ def test_the_summary__says_if_the_batch_of_the_fleet_is_far_from_the_recipe(site
 
 
 def test_a_batch_that_is_too_large__is_healed_by_stopping_sites() -> None:
-    world = recipe_world([LearnerSpec(name=name, tokens=3200) for name in "abcd"], expected=2)
+    world = recipe_world([LearnerSpec(name=name, tokens=3200) for name in "abcd"])
     world.run_until(lambda: "stop some sites" in notices(world), limit_s=30)
-    assert "--new-recipe --expected-learners N" in notices(world)
     for learner in world.sessions[2:]:
         learner.terminate()
     world.run_until(lambda: not world.records(ProblemsLine)[-1].problems, limit_s=60)

@@ -38,7 +38,7 @@ EPOCH = Length(epochs=1)
 def test_new_run(length: Length, accumulation: int, values: int, settings: dict, expected: tuple) -> None:
     script = Recipe(accumulation, scales_lr=True, steps_per_epoch=400)
     config, plan, _ = first_join(length, script, values=values, **{"learners": 4} | settings)
-    changes = site_changes(config, plan, script.own_batch)
+    changes = site_changes(config, plan, script.own_batch, plan.sites)
     assert (changes.batch_divisor, changes.short_run_factor, config.interval) == expected
 
 
@@ -94,8 +94,8 @@ def test_rate__is_the_same__whatever_happens_to_the_fleet(fault: str) -> None:
     assert factors(world) == {1.4}
 
 
-def test_a_site_that_the_plan_does_not_expect__raises_no_rate() -> None:
-    assert factors(world_of(360, {}, expected=1)) == {1}
+def test_a_site_that_the_plan_does_not_expect__counts_like_any_other() -> None:
+    assert factors(world_of(360, {}, expected=1)) == factors(world_of(360, {})) == {2}
 
 
 def test_too_many_learners__get_advice_on_the_length() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
-from atoll.monitor.analysis.recipe_comparison import compare_with_recipe, find_far_batch
+from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.adoption import adopted_position
 from atoll.protocol.config import Length, RunConfig
@@ -117,14 +117,6 @@ def test_edited_recipe__continues_at_the_same_tokens__and_lasts_for_its_own(worl
     assert comparison.fleet_batch_tokens == pytest.approx(batch, rel=0.1)
 
 
-def test_one_restarted_site_of_two__is_no_reason_for_a_larger_batch(world) -> None:
-    change_plan(world, site("a", batch=2 * BATCH))
-    world.join(site("a", batch=2 * BATCH))
-    wait(world, 4)
-    [finding] = find_far_batch(view_of(world))
-    assert "only 1 of 2 expected learners have joined" in finding.text
-
-
 def test_another_recipe__is_refused_without_the_command(world) -> None:
     assert refusals_of(world, site("c", batch=2 * BATCH)) == [RefusalKind.OTHER_PLAN]
     assert not world.records(StageLine)
@@ -169,10 +161,9 @@ def test_length_below_the_position__is_no_plan(world) -> None:
         change_plan(world, site("a", TOKENS // 4))
 
 
-def test_other_number_of_learners__refuses_a_share_for_the_old_one(world) -> None:
+def test_other_number_of_learners__gives_other_shares(world) -> None:
     change_plan(world, None, PlanOptions(sites=1))
     assert world.syncer.core.recipe_options.learners == 1
-    assert refusals_of(world, site("a")) == [RefusalKind.OTHER_PLAN]
     agent = world.join(site("a", learners=1))
     world.run()
     assert agent.learner.machine.run_progress.batch_ratio == 1
@@ -302,7 +293,9 @@ def test_adopting_run__waits_for_all_sites__and_takes_the_newest_checkpoint(step
 
 def test_adopting_run__names_a_newer_checkpoint_that_comes_too_late() -> None:
     late_sites = site_at("c", 100, joins_at_s=5), site_at("d", 400, joins_at_s=6)
-    world = new_world(site_at("a", 100), site("b"), *late_sites, adopt=1)
+    sites = (site_at("a", 100), site("b"), *late_sites)
+    small_share = site("any", learners=4)
+    world = new_world(*(replace(spec, tokens=small_share.tokens, recipe=small_share.recipe) for spec in sites), adopt=1)
     wait(world, 5.5)
     assert "is not used" not in str(world.records(ProblemsLine))
     wait(world, 2)

@@ -210,7 +210,7 @@ class ScriptSupervisor:
 def _describe_restart(script: Script, ending: Ending, delay_s: float) -> str:
     name = script.child.name
     if ending is Ending.NEW_PLAN:
-        return f"{name} restarts to read its config and its data again, because the run's owner has changed the run"
+        return f"{name} restarts: {script.how_it_ended()}"
     if ending is Ending.OTHER_PLAN:
         return f"{name} waits: {script.how_it_ended()}. It reads its config again for up to {duration(RETRY_S)}"
     text = script.child.restart_text(script.how_it_ended(), delay_s)

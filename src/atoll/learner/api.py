@@ -40,7 +40,6 @@ from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
 from atoll.protocol.messages import Report
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
-from atoll.protocol.site_changes import OwnBatch, site_changes
 
 SEED_MAX = 2**31
 ROUNDING = 1e-6
@@ -141,25 +140,23 @@ class BaseLearner:
 
     @property
     def accumulation(self) -> int:
-        """Micro-batches in each optimizer step, with which this site has its share of the recipe's batch.
+        """Micro-batches in the next optimizer step, with which this site has its share of the recipe's batch.
+
+        With `elastic=True` in `join`, it may change after any step.
 
         Raises:
             ConfigError: `join` did not get `batch_tokens` and `micro_batch_tokens`.
         """
-        if self._rank.accumulation is None:
+        accumulation = self._rank.status.accumulation
+        if not accumulation:
             raise ConfigError("learner.accumulation needs batch_tokens= and micro_batch_tokens= in join; pass both")
         self._has_read_accumulation = True
-        return self._rank.accumulation
+        return accumulation
 
     @property
     def batch_divisor(self) -> int:
         """Number by which a script that has passed `JoinOptions.accumulation` must divide it, in a short run."""
-        own = OwnBatch(
-            steps_per_epoch=self._arguments.steps_per_epoch or 0,
-            accumulation=self._arguments.options.accumulation,
-            is_private=not self.data_choice.shared,
-        )
-        return site_changes(self.settings, self.plan, own).batch_divisor
+        return self._rank.status.batch_divisor
 
     @property
     def epoch(self) -> int:
@@ -213,7 +210,6 @@ class BaseLearner:
             self._values.add_batch(self._tokens_or_default(tokens), loss, metrics, first=is_first_step)
             if is_first_step:
                 self._check_epochs()
-                self._check_accumulation()
                 check_no_early_reader(self._rank.data)
                 report_event(Trained())
                 self._rank.data.usage.decide_privacy(is_divided=self._rank.data.reading.is_divided)
@@ -227,6 +223,8 @@ class BaseLearner:
         decay: lr * weight_decay of this step by parameter name, if the decay is decoupled.
         """
         self.accumulate(tokens, loss, metrics)
+        with self.record_errors():
+            self._check_accumulation()
         rank = self._rank
         self._checkpoint_step += 1
         with rank.interrupt:
@@ -317,19 +315,28 @@ class BaseLearner:
         batch = self._arguments.batch
         if batch is None or self._arguments.options.batch_varies:
             raise ConfigError("step() needs tokens=; only a script with a fixed batch_tokens= in join may omit them")
-        return batch.micro_tokens * (self._rank.accumulation or 1)
+        return batch.micro_tokens * self._rank.status.accumulation
 
     def _add_checkpoint_step(self, report: Report) -> Report:
         return replace(report, checkpoint_step=min(self._checkpoint_step, STEPS_MAX))
 
     def _check_accumulation(self) -> None:
         """Refuse a script that has kept its own accumulation. It would train more tokens than the run counts."""
-        if self._rank.accumulation is None or self._has_read_accumulation:
+        batch = self._arguments.batch
+        if batch is None:
             return
-        raise ConfigError(
-            "the script has passed batch_tokens= to join, but has not read learner.accumulation; accumulate that many "
-            f"micro-batches per step (here: {self._rank.accumulation})"
-        )
+        if self._has_read_accumulation:
+            self._has_read_accumulation = not batch.is_elastic
+        elif self.steps > 0:
+            raise ConfigError(
+                "the script has passed elastic=True to join, but has not read learner.accumulation for this step; read "
+                "it anew for every step, or omit elastic=True"
+            )
+        else:
+            raise ConfigError(
+                "the script has passed batch_tokens= to join, but has not read learner.accumulation; accumulate that "
+                f"many micro-batches per step (here: {self._rank.status.accumulation})"
+            )
 
     def _check_epochs(self) -> None:
         if self.length.epochs and not self._rank.data.counts_passes:
@@ -423,7 +430,7 @@ class BaseLearner:
 
     def _finish(self, end: End) -> None:
         """Close the learner after its session has ended, and raise the error of a bad end."""
-        error = None if end.ok else SESSION_ERRORS[end.kind](end.reason)
+        error = SESSION_ERRORS[end.kind](end.reason) if end.kind in SESSION_ERRORS else None
         ending = ending_of_session(end)
         if ending is Ending.RUN_OVER:  # A faster site may have left higher numbers in a shared folder.
             self._checkpoint_step = max(self._checkpoint_step, self._rank.status.checkpoint_step + 1)

@@ -23,6 +23,8 @@ class LoopBatch(NamedTuple):
     micro_tokens: int
     is_micro_per_rank: bool = True
     """Whether each data-parallel rank has such a micro-batch. In JAX, one micro-batch spans all devices."""
+    is_elastic: bool = False
+    """Whether the loop reads its accumulation in every step."""
 
     def one_pass(self, data_ranks: int) -> SiteBatch:
         """Return the site's batch without accumulation. The loop has fixed its micro-batch, so that is a single row."""
@@ -30,9 +32,15 @@ class LoopBatch(NamedTuple):
         return SiteBatch(row_tokens=self.micro_tokens, replicas=replicas, micro_rows=1)
 
 
-def loop_batch_of(batch_tokens: Any, micro_batch_tokens: Any, *, is_micro_per_rank: bool = True) -> LoopBatch | None:
-    """Check these two arguments of `join`. Returns None if neither is given, and raises ConfigError."""
+def loop_batch_of(
+    batch_tokens: Any, micro_batch_tokens: Any, *, elastic: Any = False, is_micro_per_rank: bool = True
+) -> LoopBatch | None:
+    """Check these arguments of `join`. Returns None if none is given, and raises ConfigError."""
+    if not isinstance(elastic, bool):
+        raise ConfigError(f"elastic={elastic!r:.60} must be True or False")
     if batch_tokens is None and micro_batch_tokens is None:
+        if elastic:
+            raise ConfigError("elastic=True needs batch_tokens= and micro_batch_tokens= in join; pass both")
         return None
     if batch_tokens is None or micro_batch_tokens is None:
         raise ConfigError(
@@ -45,7 +53,7 @@ def loop_batch_of(batch_tokens: Any, micro_batch_tokens: Any, *, is_micro_per_ra
         raise ConfigError(
             f"micro_batch_tokens={micro_tokens} exceeds batch_tokens={tokens}; count both in tokens, not in rows"
         )
-    return LoopBatch(tokens, micro_tokens, is_micro_per_rank)
+    return LoopBatch(tokens, micro_tokens, is_micro_per_rank, elastic)
 
 
 def whole_number(name: str, value: Any, *, least: int) -> int:
@@ -103,12 +111,14 @@ NO_ARGUMENTS = JoinArguments()
 
 
 class OptimizerTraits(NamedTuple):
-    """What Atoll can change in a script's optimizers. The fields are those of `Recipe`."""
+    """What Atoll can change in a script's optimizers. Most fields are those of `Recipe`."""
 
     scales_lr: bool = False
     has_muon: bool = False
     has_adam: bool = True
     scales_decay: bool = True
+    translation_problem: str | None = None
+    """Why they cannot follow the translation of a recipe, with the remedy."""
 
 
 SCRIPT_OPTIMIZER = OptimizerTraits()

@@ -42,6 +42,7 @@ from atoll.learner.process.log_lines import (
 from atoll.learner.process.signals import EXIT_TERMINATED, SHUTDOWN_TIMEOUT_S, DeferredInterrupt, Termination
 from atoll.learner.rescue import rescue
 from atoll.learner.step_timers import Timers
+from atoll.method.batch_share import SiteBatch
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
@@ -87,6 +88,10 @@ class BoundaryStatus(NamedTuple):
     """The highest checkpoint number that this or another learner of the run may have used."""
     stop_timeout_s: float = 0.0
     """Seconds that a stop may take, by the measured steps and link."""
+    accumulation: int = 0
+    """Micro-batches in the next step; 0 if the script has not stated its batch."""
+    batch_divisor: int = 1
+    must_restart: bool = False
 
 
 class Rank(Protocol):
@@ -99,8 +104,6 @@ class Rank(Protocol):
     interrupt: DeferredInterrupt
     termination: Termination
     report_hooks: list[Callable[[Report], Report]]
-    accumulation: int | None
-    """Micro-batches in each step; None if the script has not stated its batch."""
 
     @property
     def data(self) -> RankData:
@@ -142,9 +145,10 @@ class Driver:
         self.termination = Termination()
         self.data = LeaderData(setup_of(self.settings), self.client)
         self.check_ranks: CheckRanks = no_other_ranks
-        self.accumulation: int | None = None
-        self.fixed_tokens: int | None = None
-        """Tokens that each step counts; None if it counts what the script reports."""
+        self.batch: SiteBatch | None = None
+        """The batch of the step that the script is training; None if it has not stated one."""
+        self.counts_batch = False
+        """Whether each step counts as that batch, whatever the script reports."""
         self.resumed_step = 0
         self._connection = connection
         self._step_logs = logs
@@ -201,6 +205,9 @@ class Driver:
             rollbacks=run.rollbacks,
             checkpoint_step=max(run.checkpoint_step, self.resumed_step),
             stop_timeout_s=self._stop_timeout_s,
+            accumulation=0 if self.batch is None else self.batch.accumulation,
+            batch_divisor=run.batch_divisor,
+            must_restart=run.must_restart,
         )
 
     def start(self, timeout_s: float) -> None:
@@ -223,6 +230,7 @@ class Driver:
         if self._machine.ended is not None:
             self.client.finish()
             raise self._error_of_join(self._machine.ended)
+        self._follow_share()
         self._user_log.connection.joined = True
         self._reader_watch.start()
         if self.executor.async_copies:
@@ -270,8 +278,15 @@ class Driver:
             self._wait(math.inf)
             self.client.flush()
         self.data.poll()  # This step may have begun a new session, which has no rows yet.
+        self._follow_share()
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
+
+    def _follow_share(self) -> None:
+        """Give the next step of an elastic site its accumulation."""
+        accumulation = self._machine.run_progress.accumulation
+        if self.batch is not None and accumulation not in (0, self.batch.accumulation):
+            self.batch = replace(self.batch, accumulation=accumulation)
 
     def _follow_stop_cost(self) -> None:
         """Adapt the time limit of a stop, and warn if the learner may get less time than it needs."""
@@ -284,7 +299,7 @@ class Driver:
 
     def counted_tokens(self, reported_tokens: int) -> int:
         """Return the tokens of a step. A recipe also counts padding and masked tokens, which scripts may leave out."""
-        return reported_tokens if self.fixed_tokens is None else self.fixed_tokens
+        return self.batch.tokens if self.batch is not None and self.counts_batch else reported_tokens
 
     def hand_over(self) -> End:
         with self.boundary():
@@ -323,6 +338,8 @@ class Driver:
             self._rescue_and_log(script_ended=True)
             if not self._user_log.connection.is_offline:
                 _log.warning("the job ends at %.0f%% of the run; uploading its last work", 100 * self._machine.progress)
+            self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
+        elif end.kind is EndKind.NEW_SHARE:
             self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
         return end
 

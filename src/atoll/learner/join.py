@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import multiprocessing
 import os
 import re
-import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
-from atoll.common.script_events import Joining, report_event, report_warning
+from atoll.common.script_events import Joining, has_launcher, report_event, report_warning
 from atoll.common.script_state import ATTACH, DATA_WEIGHT, lender_pid, shares_data
 from atoll.common.stdio import open_standard_descriptors
 from atoll.common.units import format_quantity
@@ -27,14 +25,15 @@ from atoll.learner.data.usage import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
 from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.model_fragments import FastCopies, ModelFragments
-from atoll.learner.notes import forget_notes, note
+from atoll.learner.notes import forget_notes, inform, note
 from atoll.learner.options import JoinOptions, check_waits
 from atoll.learner.process.connection import CheckRanks, Connection, connect, no_other_ranks, run_over
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
 from atoll.learner.process.signals import load_shutdown_timeout_s
-from atoll.learner.recipe_share import LoopShare, share_of_loop
+from atoll.learner.recipe_share import LoopShare, fetch_sites, share_of_loop, share_of_program
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.plan import describe_plan
 from atoll.protocol.recipe import Recipe, unmet_requests
@@ -152,19 +151,24 @@ def prepare_join(
     name_wait_s = _name_wait_s(options)
     extra = with_settings(options.compatibility_tag, arguments.settings)
     name = _choose_name(arguments.name, source, leads=leads)
-    share = LoopShare(arguments.length, options.recipe)
+    share = share_of_program(arguments)
     if arguments.batch is not None and leads:  # The other nodes may have no route to the syncer.
         share = share_of_loop(arguments, source, data_ranks, is_private=not data_choice.shared)
+    divided_for = 0
+    if leads and share.recipe is None and options.accumulation > 1 and data_choice.shared:
+        divided_for = fetch_sites(source, arguments.timeout_s)
     recipe = Recipe(
         accumulation=options.accumulation,
         scales_lr=optimizer.scales_lr and not options.keep_lr,
         tiny_steps=options.tiny_steps,
         steps_per_epoch=arguments.steps_per_epoch or 0,
         private=not data_choice.shared,
-        declared=share.recipe,
+        declared=_for_optimizer(share.recipe, optimizer),
         has_muon=optimizer.has_muon,
         has_adam=optimizer.has_adam,
         scales_decay=optimizer.scales_decay,
+        can_restart=has_launcher(),
+        divided_for=divided_for,
     )
     setup = Setup(
         address=access.address,
@@ -186,6 +190,15 @@ def prepare_join(
     logs = SessionLogs(step_log_folder, setup.name)
     timeout_s = arguments.timeout_s + name_wait_s
     return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step)
+
+
+def _for_optimizer(recipe: DeclaredRecipe | None, optimizer: OptimizerTraits) -> DeclaredRecipe | None:
+    """Return the recipe to declare. An optimizer that cannot be translated must keep the whole batch."""
+    if recipe is None or optimizer.translation_problem is None:
+        return recipe
+    if recipe.learners > 1:
+        raise ConfigError(optimizer.translation_problem)
+    return recipe._replace(choice=None)
 
 
 def _name_wait_s(options: JoinOptions) -> float:
@@ -210,10 +223,9 @@ def start_driver(
         driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)
         driver.check_ranks = check_ranks
         driver.data.usage.choice = prepared.data_choice
-        driver.accumulation = prepared.share.accumulation
+        driver.batch = prepared.share.batch
+        driver.counts_batch = prepared.share.recipe is not None and not prepared.options.batch_varies
         driver.resumed_step = prepared.resumed_step
-        if prepared.share.recipe is not None and not prepared.options.batch_varies:
-            driver.fixed_tokens = prepared.share.recipe.own_batch_tokens
         driver.start(prepared.timeout_s)  # The timeout starts again: a link that connected slowly is slow here too.
     except BaseException:
         connection.client.abandon()
@@ -305,7 +317,6 @@ def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
 
 
 def _log_joined(connection: Connection, backend: ModelBackend, progress: float) -> None:
-    """Print to stderr, because `logging` hides everything below a warning by default."""
     layout = connection.layout
     settings = connection.settings
     shared_bytes = plan_of(layout, settings).total_bytes
@@ -313,6 +324,5 @@ def _log_joined(connection: Connection, backend: ModelBackend, progress: float) 
     memory = format_quantity(shared_bytes + anchor_bytes, "size")
     joined = f"joined run {settings.run_id} as {connection.setup.name!r}, at {progress:.0%}"
     lr_scale = connection.welcome.progress.lr_scale
-    with contextlib.suppress(OSError, ValueError):  # The script may have closed stderr.
-        print(f"atoll: {joined}; {backend.describe()}, {memory} of extra host memory", file=sys.stderr, flush=True)
-        print(f"atoll: the plan is {describe_plan(connection.welcome.plan, lr_scale)}", file=sys.stderr, flush=True)
+    inform(f"{joined}; {backend.describe()}, {memory} of extra host memory")
+    inform(f"the plan is {describe_plan(connection.welcome.plan, lr_scale)}")

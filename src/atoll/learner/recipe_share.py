@@ -22,11 +22,12 @@ from atoll.common.wait_notice import logging_wait
 from atoll.errors import ConfigError, RefusedError, SyncerGoneError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.endings import report_failed_join
-from atoll.method.batch_share import SiteBatch, nearest_batch
+from atoll.method.batch_share import MICRO_ROWS_MAX, SiteBatch, nearest_batch
 from atoll.method.token_units import UNITS_FACTOR
 from atoll.protocol.config import NO_LENGTH, Length, check_between
-from atoll.protocol.declared_recipe import KEEP_BATCH, DeclaredRecipe, OptionsAnswer, RecipeOptions
+from atoll.protocol.declared_recipe import KEEP_BATCH, DeclaredRecipe, OptionsAnswer, RecipeOptions, share_of
 from atoll.protocol.plan import in_tokens
+from atoll.protocol.shares import BatchChoice, first_batch
 from atoll.protocol.ticket import describe_silent_syncer, source_of
 
 QUERY_MODULE = "atoll.monitor.remote.options_query"
@@ -45,6 +46,8 @@ class ConfigRecipe:
     batch_tokens: int | None
     """The global batch; None if the config states only a batch per device."""
     length: Length
+    is_elastic: bool = False
+    """Whether the program reads its accumulation in every step."""
 
 
 class BatchShare(NamedTuple):
@@ -55,11 +58,11 @@ class BatchShare(NamedTuple):
 
 
 class LoopShare(NamedTuple):
-    """The length and the recipe with which a learner joins, and the micro-batches in each of its steps."""
+    """The length and the recipe with which a learner joins, and its first batch."""
 
     length: Length
     recipe: DeclaredRecipe | None = None
-    accumulation: int | None = None
+    batch: SiteBatch | None = None
     """None if the script has not stated its batch."""
 
 
@@ -73,9 +76,25 @@ def share_of_loop(arguments: JoinArguments, source: str, data_ranks: int, *, is_
     if not options.divides:
         return whole_recipe(arguments, data_ranks)
     one_pass = arguments.batch.one_pass(data_ranks)
-    recipe = ConfigRecipe(site_batch=one_pass, batch_tokens=arguments.batch.tokens, length=length)
+    recipe = ConfigRecipe(
+        site_batch=one_pass, batch_tokens=arguments.batch.tokens, length=length, is_elastic=arguments.batch.is_elastic
+    )
     batch, declared = compute_share(recipe, options)
-    return LoopShare(Length(tokens=declared.tokens) if declared.tokens else length, declared, batch.accumulation)
+    return LoopShare(Length(tokens=declared.tokens) if declared.tokens else length, declared, batch)
+
+
+def share_of_program(arguments: JoinArguments) -> LoopShare:
+    """Return the share that a program has fetched before it joins, if it has."""
+    recipe = arguments.options.recipe
+    if recipe is None:
+        return LoopShare(arguments.length)
+    one_row = SiteBatch(row_tokens=recipe.own_batch_tokens, replicas=1, micro_rows=1)
+    return LoopShare(arguments.length, recipe, one_row if recipe.choice is None else recipe.choice.chosen)
+
+
+def fetch_sites(source: str, timeout_s: float) -> int:
+    """Return the number of sites that the run has with this one. Errors are as in `fetch_share`."""
+    return _options_in(_query_syncer(source, timeout_s)).learners
 
 
 def whole_recipe(arguments: JoinArguments, data_ranks: int) -> LoopShare:
@@ -83,7 +102,7 @@ def whole_recipe(arguments: JoinArguments, data_ranks: int) -> LoopShare:
     if arguments.batch is None:
         return LoopShare(arguments.length)
     batch = nearest_batch(arguments.batch.one_pass(data_ranks), arguments.batch.tokens)
-    return LoopShare(arguments.recipe_length, None, batch.accumulation)
+    return LoopShare(arguments.recipe_length, None, batch)
 
 
 @report_failed_join()
@@ -106,13 +125,16 @@ def compute_share(recipe: ConfigRecipe, options: RecipeOptions) -> BatchShare:
     batch_tokens = _global_batch_tokens(recipe, options)
     tokens = in_tokens(recipe.length, batch_tokens).tokens
     check_between("the recipe's tokens", tokens, 0, COUNT_MAX)
-    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens, options.learners))
+    choice = BatchChoice(recipe.site_batch, batch, recipe.is_elastic)
+    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens, options.learners, choice))
 
 
 def _divide_batch(recipe: ConfigRecipe, options: RecipeOptions) -> SiteBatch:
     batch_tokens = _global_batch_tokens(recipe, options)
-    share_tokens = batch_tokens / options.learners
-    batch = nearest_batch(recipe.site_batch, share_tokens)
+    check_between("the rows of a micro-batch", recipe.site_batch.micro_rows, 1, MICRO_ROWS_MAX)
+    share = share_of(batch_tokens, options.learners, options.micro_learners)
+    share_tokens = share.tokens
+    batch = first_batch(recipe.site_batch, share)
     if batch.tokens > UNITS_FACTOR * share_tokens:
         source = "--recipe-batch-tokens" if options.batch_tokens else "the recipe's batch"
         raise ConfigError(
@@ -128,6 +150,8 @@ def _global_batch_tokens(recipe: ConfigRecipe, options: RecipeOptions) -> int:
         return options.batch_tokens
     if recipe.batch_tokens is not None:
         return recipe.batch_tokens
+    if options.plan_batch_tokens:
+        return options.plan_batch_tokens
     if options.learners == 1:
         return recipe.site_batch.tokens
     raise ConfigError(

@@ -47,7 +47,7 @@ class SoloRank:
         _check_resume(arguments, share.length)
         self.settings = RunConfig(run_id=NAME, fragments=1, interval=1, keep_recipe=1)
         self.plan = Plan(length=share.length)
-        self.accumulation = share.accumulation
+        self._accumulation = 0 if share.batch is None else share.batch.accumulation
         self.data = data
         self.timers = Timers()
         self.interrupt = DeferredInterrupt()
@@ -71,7 +71,8 @@ class SoloRank:
             done: float = self._resumed_step + self._steps
         else:
             done = epochs if length.epochs else self._tokens
-        return BoundaryStatus(self._session, self._steps, min(1.0, done / length.amount), epochs, length)
+        progress = min(1.0, done / length.amount)
+        return BoundaryStatus(self._session, self._steps, progress, epochs, length, accumulation=self._accumulation)
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._steps += 1

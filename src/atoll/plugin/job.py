@@ -45,7 +45,7 @@ class Job(ABC):
 
     @property
     def batch(self) -> SiteBatch | None:
-        """This site's share of the recipe's batch; None unless `divide_batch` has returned one."""
+        """This site's first share of the recipe's batch; None unless `divide_batch` has returned one."""
         return None if self._share is None else self._share.batch
 
     def own_name(self, text: str) -> str:
@@ -77,7 +77,7 @@ class Job(ABC):
         return self._parent_folder
 
     def divide_batch(
-        self, configured: SiteBatch, *, batch_tokens: int | None, steps: int = 0, tokens: int = 0
+        self, configured: SiteBatch, *, batch_tokens: int | None, steps: int = 0, tokens: int = 0, elastic: bool = False
     ) -> SiteBatch | None:
         """Fetch this site's share of the recipe's batch. Call this once the ranks are connected.
 
@@ -89,6 +89,7 @@ class Job(ABC):
             batch_tokens: The config's global batch; None if it states only a batch per device.
             steps: The config's length in steps.
             tokens: The config's length, if it is in tokens instead.
+            elastic: The program reads `learner.accumulation` for every step, and so needs no restart for a new share.
 
         Returns:
             The batch to write to the config. None if the config must stay as it is, as with `--keep-recipe`.
@@ -99,7 +100,7 @@ class Job(ABC):
         """
         self._check_not_joined("divide_batch")
         length = Length(steps=steps, tokens=tokens)
-        recipe = ConfigRecipe(site_batch=configured, batch_tokens=batch_tokens, length=length)
+        recipe = ConfigRecipe(site_batch=configured, batch_tokens=batch_tokens, length=length, is_elastic=elastic)
         self._share = fetch_share(recipe, self._rank(), self._all_gather)
         return self.batch
 

@@ -2,7 +2,8 @@
 
 1. Before a site joins, it fetches the run's `RecipeOptions`, and chooses its share of the batch.
 2. When it joins, it sends a `DeclaredRecipe`. It is part of the site's proposal for the plan (plan.py).
-3. The syncer translates the optimizer to each site's batch, and ends the run after the recipe's tokens.
+3. The syncer adapts each site's batch to the fleet (shares.py), translates the optimizer to that batch, and ends the
+   run after the recipe's tokens.
 
 All counts are in the config's unit, which includes padding and masked tokens.
 """
@@ -16,6 +17,7 @@ from msgspec import Meta
 from atoll.common.limits import COUNT_MAX, NAME_PATTERN, Count
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
 from atoll.protocol.plan import PlanOptions
+from atoll.protocol.shares import BatchChoice, Share
 
 Tokens = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 RunId = Annotated[str, Meta(pattern=rf"^(?!\.)({NAME_PATTERN})?\Z")]
@@ -24,12 +26,15 @@ OUTDATED_SHARE = "the run's options have changed since this site started; restar
 
 
 class RecipeOptions(NamedTuple):
-    """[divides, learners, batch_tokens, awaits_checkpoint, run_id, parent_run_id]: what a site needs before joining."""
+    """[divides, learners, batch_tokens, awaits_checkpoint, run_id, parent_run_id, micro_learners, plan_batch_tokens]
+
+    What a site needs before it joins.
+    """
 
     divides: bool = False
     """Whether sites divide their batch. They do not with `--keep-recipe`."""
     learners: Annotated[int, Meta(ge=1, le=LEARNERS_MAX)] = 1
-    """The value of `--expected-learners`."""
+    """The number of shares, once this site has joined."""
     batch_tokens: Count = 0
     """The value of `--recipe-batch-tokens`, or 0 if it was not given."""
     awaits_checkpoint: bool = False
@@ -37,6 +42,10 @@ class RecipeOptions(NamedTuple):
     run_id: RunId = ""
     parent_run_id: RunId = ""
     """Empty unless the run is a fork."""
+    micro_learners: Annotated[int, Meta(le=LEARNERS_MAX)] = 0
+    """The number of shares for which the site chooses its micro-batch; 0: `learners`."""
+    plan_batch_tokens: Count = 0
+    """The batch of the run's plan; 0 if it has none yet."""
 
 
 KEEP_BATCH = RecipeOptions()
@@ -53,7 +62,7 @@ class OptionsAnswer(NamedTuple):
 
 
 class DeclaredRecipe(NamedTuple):
-    """[tokens, batch_tokens, own_batch_tokens, learners]: a recipe's length and batch, and one site's share."""
+    """[tokens, batch_tokens, own_batch_tokens, learners, choice]: a recipe's length and batch, and one site's share."""
 
     tokens: Count
     """0 if the script states its length in epochs, or not at all."""
@@ -61,6 +70,13 @@ class DeclaredRecipe(NamedTuple):
     own_batch_tokens: Tokens
     learners: Count = 0
     """The number of learners for which the share was chosen; 0 if it is unknown."""
+    choice: BatchChoice | None = None
+    """How the site has reached that share; None if it cannot take another."""
+
+
+def share_of(batch_tokens: int, learners: int, micro_learners: int) -> Share:
+    """Return a site's share of a batch. The arguments are as in `RecipeOptions`."""
+    return Share(batch_tokens / learners, batch_tokens / (micro_learners or learners))
 
 
 def recipe_options_of(config: RunConfig, options: PlanOptions, *, has_model: bool = False) -> RecipeOptions:
@@ -75,5 +91,4 @@ def is_share_outdated(options: RecipeOptions, recipe: DeclaredRecipe | None) -> 
     """Return whether a site has divided its batch by options that the run no longer has."""
     if recipe is None:
         return False
-    has_other_batch = options.batch_tokens not in (0, recipe.batch_tokens)
-    return not options.divides or has_other_batch or recipe.learners not in (0, options.learners)
+    return not options.divides or options.batch_tokens not in (0, recipe.batch_tokens)

@@ -29,7 +29,7 @@ from atoll.common.limits import (
 )
 from atoll.method.inner_lr import LR_FACTOR_MAX
 from atoll.method.translation import BATCH_RATIO_MAX
-from atoll.protocol.config import INTERVAL_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
+from atoll.protocol.config import INTERVAL_MAX, LEARNERS_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
 from atoll.protocol.data_messages import DataGranted, DataRequest, Pieces
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
@@ -102,9 +102,9 @@ class ContributionId(NamedTuple):
 
 class Progress(NamedTuple):
     """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
-    fleet_per_step, checkpoint_step]
+    fleet_per_step, checkpoint_step, accumulation, batch_divisor, must_restart]
 
-    The run's progress and learning-rate factors, as one learner receives them.
+    The run's progress, and the changes to a site's batch and optimizer, as one learner receives them.
     """
 
     done: float = 0.0
@@ -132,6 +132,12 @@ class Progress(NamedTuple):
     """Progress that the whole fleet makes during one step of the receiver; 0 unless a recipe has a token budget."""
     checkpoint_step: Count = 0
     """The highest number that any learner may have given a checkpoint. A new session continues from there."""
+    accumulation: Count = 0
+    """Micro-batches in the receiver's next steps; 0 unless it is elastic (shares.py)."""
+    batch_divisor: Annotated[int, Meta(ge=1, le=LEARNERS_MAX)] = 1
+    """Number by which the receiver divides its accumulation in a short run."""
+    must_restart: bool = False
+    """Whether the receiver must upload its work and restart, to take another share."""
 
 
 NO_PROGRESS = Progress()
@@ -444,7 +450,7 @@ class RefusalKind(StrEnum):
     - `token`: The token or the certificate is wrong.
     - `settings`: The syncer has reached a limit. A restart may help.
     - `finished`: The run is over.
-    - `paused`: The run is paused. The learner waits without training, and tries again.
+    - `paused`: The run is paused, or the learner is a spare. It waits without training, and tries again.
     - `replaced`: A newer session has the learner's name.
     - `length`: Neither the run nor the script has a length.
     - `start`: The first model does not fit the run's options.

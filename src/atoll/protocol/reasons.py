@@ -101,6 +101,7 @@ class ReasonCode(StrEnum):
     STOPPING = "stopping", "its script stopped training"
     """Counts as LEFT once the launcher has confirmed that the script has succeeded."""
     JOB_ENDED = "job_ended", "its job ended"
+    NEW_SHARE = "new_share", "it restarts with another share of the batch"
     INTERRUPTED = "interrupted", "interrupted"
     YIELDED = "yielded", "its owner has the machine"
     FAILED = "failed", "its script failed"
@@ -166,7 +167,7 @@ GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
 ORDERED_ENDS = GOOD_ENDS | {ReasonCode.NEW_RECIPE, ReasonCode.ROLLED_BACK}
 """Ends of a session that the run's length or its owner has caused."""
-HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED})
+HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED, ReasonCode.NEW_SHARE})
 """Reasons for leaving after which the agent may still upload the learner's last work."""
 PLANNED_ENDS = HANDOVERS | {ReasonCode.LEFT}
 """Early ends of a session that somebody has intended."""

@@ -7,9 +7,10 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length, RunConfig
+from atoll.protocol.config import LEARNERS_MAX, NO_LENGTH, STEPS_MAX, Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.plan import NEW_RECIPE_COMMAND, Plan, in_tokens
+from atoll.protocol.shares import BatchChoice
 from atoll.protocol.site_changes import OwnBatch
 
 ACCUMULATION_MAX = 2**20
@@ -18,7 +19,8 @@ TINY_LR = 2e-6
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared, has_muon, has_adam, scales_decay]
+    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared, has_muon, has_adam, scales_decay,
+    can_restart, divided_for]
 
     The properties of a script that shape a run.
     """
@@ -41,12 +43,21 @@ class Recipe(NamedTuple):
     """Whether Adam trains some of the parameters."""
     scales_decay: bool = True
     """Whether some of the parameters have a weight decay that the translation changes."""
+    can_restart: bool = False
+    """Whether a launcher starts the script again."""
+    divided_for: Annotated[int, Meta(le=LEARNERS_MAX)] = 0
+    """The number of sites for which it reduces its `accumulation`; 0: the plan's."""
+
+    @property
+    def choice(self) -> BatchChoice | None:
+        """How the site has reached its share of the batch; None if it cannot take another."""
+        return None if self.declared is None else self.declared.choice
 
     @property
     def own_batch(self) -> OwnBatch:
         """The site's batch, as far as its script states it."""
         tokens = 0 if self.declared is None else self.declared.own_batch_tokens
-        return OwnBatch(tokens, self.steps_per_epoch, self.accumulation, self.scales_lr, self.private)
+        return OwnBatch(tokens, self.steps_per_epoch, self.accumulation, self.scales_lr, self.private, self.divided_for)
 
 
 FIXED_RECIPE = Recipe()

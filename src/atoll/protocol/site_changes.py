@@ -1,7 +1,7 @@
-"""All changes to a site's batch and optimizer. They follow from the plan and from that site's own batch (R45, R46).
+"""All changes to a site's batch and optimizer. They follow from the plan, the number of sites and its batch (R45, R46).
 
-With a batch in the plan, a site has chosen its share before it joined (method/batch_share.py), and its optimizer is
-translated to that share (method/translation.py).
+With a batch in the plan, a site takes its share of that (shares.py), and its optimizer is translated to that share
+(method/translation.py).
 
 Without one, N sites that divide the epochs each make only 1/N of the recipe's steps, and averaging their work moves the
 model no further. So a site accumulates fewer batches per step, which gives the steps back. For the steps that are still
@@ -37,6 +37,8 @@ class OwnBatch(NamedTuple):
     """Batches per step, if they may be reduced."""
     may_raise_lr: bool = False
     is_private: bool = False
+    divided_for: int = 0
+    """The number of sites for which it has reduced its accumulation; 0: the plan's."""
 
 
 class SiteChanges(NamedTuple):
@@ -56,21 +58,33 @@ def divides_epochs(config: RunConfig, plan: Plan) -> bool:
     return plan.length.epochs > 0 and not plan.batch_tokens and not config.keep_recipe and not config.locked
 
 
-def site_changes(config: RunConfig, plan: Plan, own: OwnBatch) -> SiteChanges:
-    """Return the changes for a site with this batch. They are the same in any fleet, and in any order of arrival."""
+def site_changes(config: RunConfig, plan: Plan, own: OwnBatch, sites: int) -> SiteChanges:
+    """Return the changes for a site with this batch, in a run with this many sites."""
     if plan.batch_tokens:
-        batch_ratio = batch_ratio_of(plan.batch_tokens, own.tokens or plan.share_tokens)
+        batch_ratio = batch_ratio_of(plan.batch_tokens, own.tokens or plan.batch_tokens / sites)
         return SiteChanges(Translation(batch_ratio, config.lr_scale))
     translation = Translation(lr_scale=config.lr_scale)
     if not divides_epochs(config, plan) or own.is_private or not own.steps_per_epoch:
         return SiteChanges(translation)
-    undivided_steps = max(1, round(plan.length.epochs * own.steps_per_epoch / plan.sites))
-    divisor = _batch_divisor(own.accumulation, plan.sites, undivided_steps)
-    steps = divisor * undivided_steps
-    factor = round(lr_factor(plan.sites / divisor, steps), 1) if own.may_raise_lr else 1.0
+    divisor = _batch_divisor(plan, own, own.divided_for or plan.sites)
+    steps = divisor * _undivided_steps(plan, own, sites)
+    factor = round(lr_factor(max(1.0, sites / divisor), steps), 1) if own.may_raise_lr else 1.0
     return SiteChanges(translation, divisor, factor, steps)
 
 
-def _batch_divisor(accumulation: int, sites: int, steps: int) -> int:
-    divisors = [divisor for divisor in range(1, sites + 1) if accumulation % divisor == 0]
+def should_divide_again(config: RunConfig, plan: Plan, own: OwnBatch, sites: int) -> bool:
+    """Return whether a new process of this site would reduce its accumulation differently."""
+    if not own.divided_for:
+        return False
+    restarted = site_changes(config, plan, own._replace(divided_for=sites), sites)
+    return restarted.batch_divisor != site_changes(config, plan, own, sites).batch_divisor
+
+
+def _undivided_steps(plan: Plan, own: OwnBatch, sites: int) -> int:
+    return max(1, round(plan.length.epochs * own.steps_per_epoch / sites))
+
+
+def _batch_divisor(plan: Plan, own: OwnBatch, sites: int) -> int:
+    steps = _undivided_steps(plan, own, sites)
+    divisors = [divisor for divisor in range(1, sites + 1) if own.accumulation % divisor == 0]
     return max((divisor for divisor in divisors if divisor * steps <= SHORT_STEPS), default=1)

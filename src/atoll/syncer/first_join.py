@@ -102,7 +102,7 @@ def _defaults_for(plan: Plan, recipe: Recipe, settings: Settings) -> dict[str, A
 
 def _steps_per_site(config: RunConfig, plan: Plan, recipe: Recipe) -> float:
     """Return the steps that each site will make, or inf if that is unknown."""
-    divided_steps = site_changes(config, plan, recipe.own_batch).steps
+    divided_steps = site_changes(config, plan, recipe.own_batch, plan.sites).steps
     if divided_steps < inf:
         return divided_steps
     # With a batch in the plan, all sites together make one step of the recipe. Private data is not divided either.

@@ -35,6 +35,9 @@ class Budget:
         """Tokens of each open session, summed over the fragments."""
         self._ended = 0.0
         self._length = world.first_plan.length
+        self.sites = world.first_plan.sites
+        self._counts = {self.sites}
+        """Each number of sites that the run has had."""
         self._factors: dict[SessionId, float] = {}
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
@@ -49,6 +52,8 @@ class Budget:
             case FleetLine():
                 assert self._data in ("", record.data), f"the run's data was {self._data}, and is {record.data}"
                 self._data = record.data
+                self.sites = record.sites or self._world.first_plan.sites
+                self._counts.add(self.sites)
             case SlotLine():
                 for merged in record.merged:
                     assert bool(merged.data_weight) == self.private, f"{merged.id} has the wrong kind of weight"
@@ -117,15 +122,17 @@ class Budget:
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"
 
     def _check_translation(self, learner: SimLearner) -> None:
-        """A learner's factors follow from the plan and its own batch, whatever the other learners do."""
+        """A learner's factors follow from the plan, the number of sites, and the batch of its next step."""
         plan = self._world.first_plan
         spec = learner.agent.spec
         received = learner.machine.run_progress
-        batches = {spec.tokens} if spec.recipe is not None else {spec.tokens, plan.share_tokens}
+        batches: set[float] = {spec.step_tokens(received.accumulation)}
+        if spec.recipe is None:
+            batches |= {plan.batch_tokens / sites for sites in self._counts}
         allowed = [min(128, max(1, plan.batch_tokens / batch)) for batch in batches if batch]
         ratio = received.batch_ratio
         assert any(isclose(ratio, k, rel_tol=0.05) for k in allowed), f"{learner.session} has k={ratio} (R46)"
         factor = received.lr_factor
-        assert factor <= min(2, plan.sites), f"{plan.sites} sites train at {factor} times the rate"
-        if factor > 1 and learner.machine.length == self._world.length:
+        assert factor <= min(2, max(self._counts)), f"{self.sites} sites train at {factor} times the rate"
+        if factor > 1 and learner.machine.length == self._world.length and len(self._counts) == 1:
             assert self._factors.setdefault(learner.session, factor) == factor, f"the rate of {learner.session} moves"

@@ -18,6 +18,7 @@ from atoll.protocol.messages import (
     Heartbeat,
     Leave,
     Outcome,
+    Pace,
     Refuse,
     Report,
     SessionId,
@@ -116,6 +117,8 @@ class ShadowMember:
     step_ns: float | None = None
     mean_step_ns: float = 0.0
     stride: int = 1
+    elastic_tokens: int = 0
+    """The batch that the syncer has last given it."""
     samples: int = 0
     open: dict[int, ShadowContribution] = field(default_factory=dict)
     heard_seq: dict[int, int] = field(default_factory=dict)
@@ -193,7 +196,7 @@ class Shadow:
     @property
     def batch_tokens(self) -> float:
         """The run's batch (R32)."""
-        return self._measured_batch or self._world.first_plan.share_tokens
+        return self._measured_batch or self._world.first_plan.batch_tokens / self._world.checkers.budget.sites
 
     def needed(self, *, uploads: bool = False) -> int:
         """K_eff (R3). uploads: for collecting, where slow learners count too (R5)."""
@@ -325,11 +328,20 @@ class Shadow:
             if told is not None:
                 self._told(told, message)
         owner = self._by_stream.get(stream)
+        if owner is not None and isinstance(message, Welcome | Pace) and message.progress.accumulation:
+            self._follow_batch(owner, self._world.agents[name].spec.step_tokens(message.progress.accumulation))
         if owner is not None and isinstance(message, Outcome):
             due = self._late[owner.session, message.seq]
             code = message.reason.code if message.reason.code in LATE else None
             assert code == due, f"{owner.session} seq {message.seq}: late is {due}, the message says {code} (R4)"
         return owner.session if owner is not None else None
+
+    def _follow_batch(self, member: ShadowMember, tokens: int) -> None:
+        """R46: a step with another accumulation takes proportionally long."""
+        if member.elastic_tokens and member.step_ns is not None:
+            member.step_ns *= tokens / member.elastic_tokens
+            member.mean_step_ns *= tokens / member.elastic_tokens
+        member.elastic_tokens = tokens
 
     def _refused(self, message: Refuse, name: str) -> None:
         """R13: a session that has not ended is never refused; a name only while it is in use."""
@@ -494,7 +506,7 @@ class Shadow:
         new = record.steps - member.reported_steps
         if new > 0 and member.reported_at_ns is not None and not member.surplus:
             self._sample(member, (record.now_ns - member.reported_at_ns) / new)
-        own = record.tokens / record.steps if record.steps else 0
+        own = member.elastic_tokens or (record.tokens / record.steps if record.steps else 0)
         small = own and self.batch_tokens >= 1.5 * own and not self._world.checkers.settings.now("quorum")
         member.stride = min(1000, ceil(self.batch_tokens / own)) if small else 1
         new = record.steps // member.stride - member.reported_steps // member.stride

@@ -21,6 +21,8 @@ class Waits:
         self._tape = tape
         self._captured: dict[SessionId, dict[int, Announce]] = {}
         """Per session and fragment, the newest capture."""
+        self._batches: dict[SessionId, set[int]] = {}
+        """The tokens of each session's steps. Only an elastic one has several values."""
         self._seq: dict[SessionId, int] = {}
 
     def captured(self, learner: SimLearner, announce: Announce) -> None:
@@ -37,8 +39,9 @@ class Waits:
         assert announce.slot % config.fragments == fragment, f"slot {announce.slot} does not serve fragment {fragment}"
         assert announce.own_step == learner.machine.ledger.steps
         assert 1 <= announce.c_steps <= announce.own_step
-        tokens = announce.c_steps * learner.agent.spec.tokens
-        assert announce.c_tokens == tokens, f"{session}: {announce.c_steps} steps weigh {announce.c_tokens}"
+        batches = self._batches[session]
+        is_plausible = min(batches) <= announce.c_tokens / announce.c_steps <= max(batches)
+        assert is_plausible, f"{session}: {announce.c_steps} steps weigh {announce.c_tokens}"
         mine = self._captured.setdefault(session, {})
         before = mine.get(fragment)
         assert before is None or self._settled(learner, before), (
@@ -56,6 +59,7 @@ class Waits:
 
     def steps(self, learner: SimLearner) -> None:
         """A step is about to be booked: first parameters are there, the run is not over, and no lock is overrun."""
+        self._batches.setdefault(learner.session, set()).add(learner.step_tokens)
         assert not learner.machine.over, "a step after the end"
         published = self._world.syncer.published
         for fragment, held in enumerate(learner.held):

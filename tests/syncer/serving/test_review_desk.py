@@ -19,12 +19,12 @@ from atoll.storage.directory.plan_review import LIFETIME_S, Review, open_review,
 from atoll.syncer.serving.review_desk import ReviewDesk
 from simulator.specs import LearnerSpec
 
-REVIEW = Review("first", PlanOptions(sites=3))
+REVIEW = Review("first", PlanOptions(batch_tokens=64, sites=3))
 HOUR_NS = 3600 * 10**9
 
 
-def hello_of(name: str = "a", *, sites: int = 3) -> Hello:
-    return LearnerSpec(name=name, length=Length(tokens=6400), recipe=DeclaredRecipe(6400, 64, 16, sites)).hello(())
+def hello_of(name: str = "a", *, batch: int = 64) -> Hello:
+    return LearnerSpec(name=name, length=Length(tokens=6400), recipe=DeclaredRecipe(6400, batch, 16, 3)).hello(())
 
 
 def open_and_ask(run: Path) -> None:
@@ -47,7 +47,7 @@ def answers(run: Path, *hellos: Hello, first_seen_ns: dict[str, int] | None = No
     [
         (replace(hello_of(), generation=1), RefusalKind.NEW_PLAN),
         (replace(hello_of(), age_ns=HOUR_NS), RefusalKind.NEW_PLAN),
-        (hello_of(sites=2), RefusalKind.OTHER_PLAN),
+        (hello_of(batch=32), RefusalKind.OTHER_PLAN),
     ],
     ids=["has trained", "has waited", "has divided by the old options"],
 )

@@ -14,6 +14,8 @@ INTERFACE = {
     "megatron.training.training:pretrain": "cfg_container train_valid_test_dataset_provider model_type",
     "megatron.training.training:get_canonical_lr_for_logging": "param_groups",
     "megatron.training.training:build_pretraining_data_loader": "dataset consumed_samples",
+    "megatron.training.training:is_batch_size_transition": "num_microbatches global_batch_size",
+    "megatron.training.callbacks:Callback.on_train_step_start": "context",
     "megatron.training.checkpointing:checkpoint_exists": "checkpoints_path",
     "megatron.training.callbacks:Callback.on_data_init_start": "context",
     "megatron.training.callbacks:normalize_callbacks": "callbacks",

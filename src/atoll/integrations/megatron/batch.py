@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import torch
 from megatron.core.num_microbatches_calculator import reconfigure_num_microbatches_calculator
-from megatron.training import get_args
+from megatron.training import get_args, training
 
 from atoll.errors import ConfigError
-from atoll.plugin import SiteBatch, TorchJob
+from atoll.plugin import SiteBatch, TorchJob, wrap
 
 
 class MegatronBatch:
@@ -18,6 +19,7 @@ class MegatronBatch:
 
     def __init__(self, config: Any) -> None:
         self._config = config
+        self._batch: SiteBatch | None = None
         train = config.train
         # Megatron's parser fills in a missing global batch. A script that builds its own config leaves it None.
         is_stated = getattr(get_args(), "_is_global_batch_size_explicitly_specified", True)
@@ -33,6 +35,17 @@ class MegatronBatch:
         if batch is None:
             self._check_batch_fits_ranks()
             return
+        # Megatron would exit at a new batch size, to be started again.
+        wrap(training, "is_batch_size_transition", lambda *_: False)
+        self._configure(batch)
+
+    def follow(self, learner: Any) -> None:
+        """Give the next step the learner's accumulation."""
+        if self._batch is not None and learner.accumulation != self._batch.accumulation:
+            self._configure(replace(self._batch, accumulation=learner.accumulation))
+
+    def _configure(self, batch: SiteBatch) -> None:
+        self._batch = batch
         for settings in (self._config.train, get_args()):  # Training scripts still read the arguments.
             settings.micro_batch_size = batch.micro_rows
             settings.global_batch_size = batch.rows
@@ -55,9 +68,10 @@ class MegatronBatch:
         train = self._config.train
         batch = _site_batch(self._config)
         batch_tokens = None if self._recipe_rows is None else self._recipe_rows * batch.row_tokens
-        if train.train_samples:
-            return job.divide_batch(batch, batch_tokens=batch_tokens, tokens=train.train_samples * batch.row_tokens)
-        return job.divide_batch(batch, batch_tokens=batch_tokens, steps=train.train_iters)
+        tokens = (train.train_samples or 0) * batch.row_tokens
+        steps = 0 if tokens else train.train_iters
+        elastic = self._config.model.transformer.cuda_graph_impl == "none"  # Graphs are captured for each micro-batch.
+        return job.divide_batch(batch, batch_tokens=batch_tokens, steps=steps, tokens=tokens, elastic=elastic)
 
 
 def _site_batch(config: Any) -> SiteBatch:

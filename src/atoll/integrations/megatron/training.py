@@ -283,6 +283,10 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         lr = get_lr(groups)
         return None if lr is None else float(lr * self._learner.lr_factor)
 
+    def on_train_step_start(self, context: Any) -> None:
+        """Take this site's present share of the batch."""
+        self._batch.follow(self._learner)
+
     def on_train_step_end(self, context: Any) -> None:
         """Report the step. Only the last pipeline stage has a loss, which covers the whole batch."""
         config = self._config

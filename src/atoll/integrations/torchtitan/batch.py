@@ -9,15 +9,23 @@ from atoll.integrations.torchtitan.releases import installed_release
 from atoll.plugin import SiteBatch, TorchJob
 
 
-def divide_batch(job: TorchJob, config: Any, layout: Any) -> None:
-    """Write this site's share to the config. `layout` is the engine's `parallelism_context`."""
+def divide_batch(job: TorchJob, config: Any, engine: Any) -> None:
+    """Write this site's share to the config."""
     training = config.training
     states_global_batch = training.num_tokens_per_train_step > 0
     batch_tokens = training.num_tokens_per_train_step if states_global_batch else None
-    batch = job.divide_batch(_site_batch(config, layout), batch_tokens=batch_tokens, steps=training.steps)
+    configured = _site_batch(config, engine.parallelism_context)
+    elastic = not _captures_whole_steps(training, engine.device)
+    batch = job.divide_batch(configured, batch_tokens=batch_tokens, steps=training.steps, elastic=elastic)
     if batch is not None:
         training.num_tokens_per_microbatch_per_dp_rank = batch.micro_rows * batch.row_tokens
         training.num_tokens_per_train_step = batch.tokens
+
+
+def _captures_whole_steps(training: Any, device: Any) -> bool:
+    """Return whether one graph holds all passes of a step, whose number then cannot change."""
+    has_variable_passes = any(getattr(training, name) for name in installed_release().variable_passes_settings)
+    return device.type != "cpu" and not has_variable_passes
 
 
 def _data_ranks(layout: Any) -> int:

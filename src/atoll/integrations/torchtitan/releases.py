@@ -15,6 +15,8 @@ class Release(NamedTuple):
     context_length_setting: str
     optimizer_graph_setting: str
     """Captures the optimizer's step in a graph."""
+    variable_passes_settings: tuple[str, str]
+    """Each of these training settings allows another number of passes in each step."""
     untested_settings: tuple[str, ...]
     """Modes that Atoll refuses, because they are not tested with it."""
     loader_parameters: str
@@ -30,10 +32,11 @@ VERSION_0_4 = Release(
     requirement="torchtitan==0.4.0",
     context_length_setting="training.max_context_length",
     optimizer_graph_setting="optim.enable_cuda_graph",
+    variable_passes_settings=("disable_cuda_graphs", "cuda_graph_per_microbatch_group"),
     untested_settings=(),
     loader_parameters="kwargs",
     fields={
-        "config.configs:TrainingConfig": "max_context_length",
+        "config.configs:TrainingConfig": "max_context_length disable_cuda_graphs cuda_graph_per_microbatch_group",
         "components.optim.optim:Optim.Config": "enable_cuda_graph",
     },
 )
@@ -41,9 +44,11 @@ VERSION_0_5 = Release(
     requirement="torchtitan==0.5.0",
     context_length_setting="model.max_context_length",
     optimizer_graph_setting="optim.enable_accelerator_graph",
+    variable_passes_settings=("disable_accelerator_graphs", "accelerator_graph_per_microbatch_group"),
     untested_settings=("dataloader.balancer", "checkpointer.model_param_checkpoint_type_map"),
     loader_parameters="vision_processor dp_ranks kwargs",
     fields={
+        "config.configs:TrainingConfig": "disable_accelerator_graphs accelerator_graph_per_microbatch_group",
         "models.common.decoder:Decoder.Config": "max_context_length",
         "components.optim.optim:Optim.Config": "enable_accelerator_graph",
         "components.data.loader:GrainDataLoader.Config": "balancer",

@@ -60,7 +60,7 @@ def _read_setting(config: Any, path: str) -> object:
 def _create_engine(engine_class: Any, job: TorchJob, config: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Create the Trainer's engine, which connects the ranks, and then divide the batch."""
     engine = engine_class(*args, **kwargs)
-    divide_batch(job, config, engine.parallelism_context)
+    divide_batch(job, config, engine)
     return engine
 
 
@@ -112,6 +112,7 @@ class TitanLoop:
         """Number of the newest checkpoint, whether or not it is loaded."""
         wrap(trainer, "train", self._train)
         wrap(trainer, "train_step", _raise_data_errors)
+        wrap(trainer, "train_step", self._train_step)
         wrap(trainer, "microbatch_generator", self._microbatches)
         wrap(trainer, "should_continue_training", lambda _: self._learner.running)
         wrap(engine, "load_checkpoint", self._resume_and_join)
@@ -204,6 +205,11 @@ class TitanLoop:
         """Store the step of the recipe, from which plain torchtitan can continue. Only the folder has our number."""
         state = get_state()
         return state if self._learner is None else state | {"step": self._learner.recipe_step}
+
+    def _train_step(self, train_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._job.batch is not None:
+            self._trainer.gradient_accumulation_steps = self._learner.accumulation
+        return train_step(*args, **kwargs)
 
     def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
         return generate(self._job.batches(self._loader))

@@ -196,6 +196,7 @@ def join(
     tokens: int | None = None,
     batch_tokens: int | None = None,
     micro_batch_tokens: int | None = None,
+    elastic: bool = False,
     resumed_step: int = 0,
     name: str | None = None,
     shared: bool = True,
@@ -227,7 +228,7 @@ def join(
         RunOverError: The run has ended. Uncaught, this ends the script with status 0.
     """
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
-    batch = loop_batch_of(batch_tokens, micro_batch_tokens, is_micro_per_rank=False)
+    batch = loop_batch_of(batch_tokens, micro_batch_tokens, elastic=elastic, is_micro_per_rank=False)
     arguments = replace(arguments, batch=batch, resumed_step=resumed_step)
     check_framework(params, *jax.tree.leaves(params)[:1])
     backend = JaxBackend(params, options.buffers, stack_axes, donate=donate)

@@ -86,10 +86,14 @@ class ShutdownRequested:
     """The owner needs this borrowed machine, so the process exits without waiting for the upload."""
     is_planned: bool = False
     """The script itself ends its job. It makes no further step, so this is a boundary."""
+    takes_new_share: bool = False
+    """The syncer has asked for a restart."""
 
     @property
     def reason(self) -> Reason:
         """The reason that the syncer records."""
+        if self.takes_new_share:
+            return Reason(ReasonCode.NEW_SHARE)
         if self.is_planned:
             return Reason(ReasonCode.JOB_ENDED)
         return Reason(ReasonCode.YIELDED if self.yielding else ReasonCode.INTERRUPTED)
@@ -237,11 +241,13 @@ class EndKind(StrEnum):
     """The learner's kind of data, such as shared or private, does not match the run, or it repeats another's."""
     OUTDATED = "outdated"
     """The run's recipe has changed since this process started."""
+    NEW_SHARE = "new share"
+    """The script must restart to take another share of the batch. Its work is uploaded first."""
     SYNCER_LOST = "syncer lost"
 
 
 FAILURES = frozenset({EndKind.EVICTED, EndKind.LOCKED_OUT, EndKind.REFUSED, EndKind.OUTDATED, EndKind.SYNCER_LOST})
-"""The kinds of ends that raise an error in the script."""
+"""The kinds of ends that leave work unmerged, and raise an error in the script."""
 
 
 @dataclass(frozen=True, slots=True)

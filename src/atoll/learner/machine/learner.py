@@ -462,7 +462,13 @@ class LearnerMachine:
         elif not self._incoming.begins_during_steps:
             self._capture_planned()
         self._report_if_due(is_surplus=event.surplus)
+        self._restart_if_asked()
         self._give_up_if_overdue()
+
+    def _restart_if_asked(self) -> None:
+        """Begin to hand the work over if the syncer has asked for a restart, and can still receive it (R46)."""
+        if self.run_progress.must_restart and self._offline.connected and self._shutdown.request is None:
+            self._shutdown.request = ShutdownRequested(self._now_ns + LAST_UPLOAD_NS, takes_new_share=True)
 
     def _on_step_skipped(self) -> None:
         """Let a learner that skips all its steps still shut down, and end with the run."""
@@ -667,7 +673,9 @@ class LearnerMachine:
             self._hand_over(request)
         else:
             self._leave(request.reason)
-        if request.is_planned:
+        if request.takes_new_share:
+            self._end(EndKind.NEW_SHARE, "sites have come or gone, so this one needs another share of the batch")
+        elif request.is_planned:
             self._end(EndKind.LEFT, str(request.reason))
         else:
             self._end(EndKind.TERMINATED, "terminated by SIGTERM")

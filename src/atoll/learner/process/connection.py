@@ -99,6 +99,7 @@ def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float, chec
             return events
         for outage in (item for item in items if isinstance(item, StreamLost)):
             if outage.refusal is RefusalKind.PAUSED:
+                log_pause(outage.reason)
                 return _wait_through_pause(client, setup, check_ranks)
             reason = outage.reason or reason
     raise SyncerGoneError(f"no syncer answers at {setup.address}. {reason}")
@@ -106,7 +107,6 @@ def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float, chec
 
 def _wait_through_pause(client: AgentClient, setup: Setup, check_ranks: CheckRanks) -> list[Any]:
     """Wait for the Welcome without a time limit, and show the launcher that this is no hang. SIGTERM still works."""
-    log_pause()
     activity = ActivityReporter()
     with closing(Termination()) as termination:
         termination.watch()

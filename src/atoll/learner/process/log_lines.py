@@ -21,10 +21,10 @@ from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 _log = logging.getLogger("atoll")
 
 
-def log_pause() -> None:
-    """Report to the user and to the launcher that this learner waits for `atoll resume`."""
+def log_pause(reason: str) -> None:
+    """Report to the user and to the launcher that this learner waits for `atoll resume`, or as a spare."""
     report_event(RunPaused())
-    _log.warning("%s; this learner waits without training", RUN_PAUSED.message)
+    _log.warning("%s; this learner waits without training", reason)
 
 
 class ConnectionLog:
@@ -77,15 +77,15 @@ class ConnectionLog:
 
     def _on_advice(self, advice: Advice) -> None:
         if advice.kind is AdviceKind.PAUSED:
-            self._on_pause()
+            self._on_pause(RUN_PAUSED.message)
             return
         _log.warning("%s", advice.text)
         if advice.kind is not AdviceKind.WARNING:
             self.store_fails = advice.kind is AdviceKind.STORE_FAILS
 
-    def _on_pause(self) -> None:
+    def _on_pause(self, reason: str) -> None:
         if not self._is_paused:
-            log_pause()
+            log_pause(reason)
         self._is_paused = True
 
     def log_shard_trouble(self, trouble: BulkTrouble | None) -> None:
@@ -100,7 +100,7 @@ class ConnectionLog:
         earlier = self._outage
         self._outage = outage
         if outage.refusal is RefusalKind.PAUSED:
-            self._on_pause()
+            self._on_pause(outage.reason)
             return
         is_logged = earlier is not None and (earlier.refusal, earlier.of_agent) == (outage.refusal, outage.of_agent)
         if not self.joined or is_logged or outage.of_agent:

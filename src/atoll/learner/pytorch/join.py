@@ -81,6 +81,7 @@ def join(
     tokens: int | None = None,
     batch_tokens: int | None = None,
     micro_batch_tokens: int | None = None,
+    elastic: bool = False,
     resumed_step: int = 0,
     scheduler: Any = None,
     name: str | None = None,
@@ -116,6 +117,8 @@ def join(
             recipe's tokens. A stated batch means pretraining, unless the owner gives `--purpose` or `--init`.
             `--recipe-batch-tokens` replaces this value.
         micro_batch_tokens: Tokens in one forward pass of one data-parallel rank. Pass it with `batch_tokens`.
+        elastic: The loop reads `Learner.accumulation` anew for every step. It then takes another share without a
+            restart when sites come or go.
         resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
             `ATOLL_JOIN=off`, and at the start of a run with `--adopt`, so does the schedule.
         scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
@@ -149,7 +152,8 @@ def join(
         protect_workers()
     length = length_of(steps, tokens, epochs)
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length, steps_per_epoch)
-    arguments = replace(arguments, batch=loop_batch_of(batch_tokens, micro_batch_tokens), resumed_step=resumed_step)
+    batch = loop_batch_of(batch_tokens, micro_batch_tokens, elastic=elastic)
+    arguments = replace(arguments, batch=batch, resumed_step=resumed_step)
     if options.one_learner_per_rank and process_group is not None:
         raise ConfigError("process_group= and one_learner_per_rank=True contradict each other; give one of them")
     arguments = replace(arguments, name=name or name_of_rank(one_learner_per_rank=options.one_learner_per_rank))

@@ -21,7 +21,7 @@ from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import set_constants
-from atoll.learner.pytorch.optim.hyperparameters import check_translatable, traits_of
+from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
 from atoll.learner.pytorch.parallel.parallelism import Place, batch_peers
 from atoll.learner.ranks.block_copies import BlockFragments
@@ -103,8 +103,8 @@ class LocalModel:
             alone: Whether it is the learner's only process.
         """
         is_batch_divided = plan.batch_tokens and plan.sites > 1
-        if plan.has_owners_batch or is_batch_divided:
-            check_translatable(self.optimizers)
+        if self.traits.translation_problem and (plan.has_owners_batch or is_batch_divided):
+            raise ConfigError(self.traits.translation_problem)
         backend = self.backend
         payload = settings.payload
         self.share = share

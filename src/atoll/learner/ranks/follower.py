@@ -117,7 +117,6 @@ class FollowerRank:
         self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
         self.settings = RunConfig.from_dict(session_start.settings)
         self.plan = session_start.plan
-        self.accumulation: int | None = session_start.accumulation
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)

@@ -59,7 +59,6 @@ class LeaderRank:
         with self._sharing_errors():
             self.local = create()
             prepared = self._distribute_roles(arguments)
-            self.accumulation = prepared.share.accumulation
             self._driver: Driver = start_driver(self.local.backend, prepared, self._attach, self._check_ranks)
             with self._driver.boundary():
                 self._end_boundary(None)
@@ -118,7 +117,6 @@ class LeaderRank:
             dict(welcome.settings),
             welcome.plan,
             constants,
-            self.accumulation,
         )
         self._group.send(session_start, descriptors=(memory.fd,))
         self._group.memory = memory

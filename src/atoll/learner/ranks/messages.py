@@ -57,7 +57,6 @@ class SessionStart(RankMessage, frozen=True):
     settings: dict[str, Any]
     plan: Plan
     constants: dict[str, bytes]
-    accumulation: int | None = None
 
 
 class Turn(RankMessage, frozen=True):

@@ -145,7 +145,7 @@ class RunView:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run; 0 while unknown."""
-        return self.fleet.batch_tokens or self.plan.share_tokens
+        return self.fleet.batch_tokens or self.plan.batch_tokens / (self.fleet.sites or self.plan.sites)
 
     @property
     def plan_text(self) -> str:

@@ -180,7 +180,7 @@ class SeenNorms(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FleetLine:
-    """The run's batch, its kind of data or its excluded learners changed."""
+    """The run's batch, its number of sites, its kind of data or its excluded learners changed."""
 
     now_ns: int
     batch_tokens: float = 0.0
@@ -193,6 +193,8 @@ class FleetLine:
     """Names of the learners whose work is not merged, whether they are online or not."""
     random_seeder: str | None = None
     """The learner that has supplied version 0, if its weights are known to be random."""
+    sites: int = 0
+    """The number of sites that divide the recipe's batch or its epochs; 0: the plan's."""
 
     @property
     def private(self) -> bool:
@@ -201,7 +203,7 @@ class FleetLine:
 
     def without_batch(self) -> FleetLine:
         """Return the fleet at the beginning of a stage, whose learners set the run's batch anew."""
-        return replace(self, batch_tokens=0.0, is_measured=False)
+        return replace(self, batch_tokens=0.0, is_measured=False, sites=0)
 
 
 NO_FLEET = FleetLine(0)

@@ -52,9 +52,19 @@ class Context:
         self._actions: list[SyncerAction] = []
 
     @property
+    def sites(self) -> int:
+        """The number of sites that divide the recipe's batch or its epochs."""
+        return self.fleet.sites or self.plan.sites
+
+    @property
+    def share_tokens(self) -> float:
+        """An equal share of the recipe's batch for each of them."""
+        return self.plan.batch_tokens / self.sites
+
+    @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run; 0 while unknown."""
-        return self.fleet.batch_tokens or self.plan.share_tokens
+        return self.fleet.batch_tokens or self.share_tokens
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"

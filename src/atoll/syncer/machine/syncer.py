@@ -80,6 +80,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.learners.problems import ProblemPublisher
 from atoll.syncer.machine.learners.rank_waits import RankWaits
+from atoll.syncer.machine.learners.shares import Shares
 from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
@@ -125,6 +126,7 @@ class Syncer:
         fleet = Fleet(ctx, roster)
         self._ctx = ctx
         self._fleet = fleet
+        self._shares = Shares(ctx, roster, fleet)
         self.roster = roster
         self.fragments = CommittedFragments(ctx, roster)
         self.shards = Shards(ctx, shards, join)
@@ -169,7 +171,10 @@ class Syncer:
     @property
     def recipe_options(self) -> RecipeOptions:
         """The options that a site needs before it joins."""
-        return self._recipes.options
+        shares = self._shares
+        return self._recipes.options._replace(
+            learners=shares.next_count, micro_learners=shares.micro_count, plan_batch_tokens=self.plan.batch_tokens
+        )
 
     @property
     def plan(self) -> Plan:
@@ -257,11 +262,19 @@ class Syncer:
         if self.fragments.seeded and not (self.fragments.lost or self.slots.pausing or self.ended):
             self._checkpoints.advance()
         if not self.ended:
+            self._follow_fleet()
             self._rank_waits.advance()
             self._messages.advance()
             self.shards.report_offline()
             self._problems.publish_changes()
         self._set_timer()
+
+    def _follow_fleet(self, newcomer: Member | None = None) -> None:
+        """Send new shares at once. A newcomer gets its own with its Welcome."""
+        progress = self.slots.progress
+        for member in self._shares.advance(progress.steps, progress.done):
+            if member is not newcomer:
+                self.slots.send_pace(member)
 
     def _advance_once(self) -> bool:
         """Move the slots and the run's phase one step each. Return whether anything changed."""
@@ -282,6 +295,7 @@ class Syncer:
     def _set_timer(self) -> None:
         deadlines = [
             self.roster.next_deadline_ns(),
+            self._shares.next_deadline_ns(),
             self.slots.next_deadline_ns(),
             self.finish.next_deadline_ns(),
             self._early_end.next_deadline_ns(),
@@ -392,12 +406,13 @@ class Syncer:
 
     def _on_stream_opened(self, event: StreamOpened) -> None:
         refusal = self._handshake.refusal(event.hello)
+        member = self._handshake.resumed(event.hello)
+        if refusal is None and member is None:
+            refusal = self._shares.refusal(event.hello)
         if refusal is not None:
             self._ctx.send(event.stream, refusal)
             self._ctx.act(CloseStream(event.stream))
-            return
-        member = self._handshake.resumed(event.hello)
-        if member is not None:
+        elif member is not None:
             self._resume(member, event)
         else:
             self._admit(event)
@@ -429,6 +444,7 @@ class Syncer:
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
         member.setup.recipe = hello.recipe
+        self._follow_fleet(member)
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
             member.warnings.announced_changes = changes_for(self._ctx, member)
         self._seeding.check_for_unused_checkpoint(member)

@@ -130,7 +130,7 @@ def test_a_rollback__restarts_the_script__which_reads_the_undone_batches_again(
     assert main(["stop", str(run)]) == 0
     output, _ = process.communicate(timeout=120)
     assert process.returncode == 0, output
-    assert output.count("restarts to read its config and its data again") == 1
+    assert output.count("restarts: the run was rolled back") == 1
     assert "Traceback" not in (run / "logs/l1.log").read_text()
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import copy
+import re
 from typing import Any
 
 import pytest
 import torch
 
-from atoll.errors import ConfigError
 from atoll.learner.pytorch.optim.decay import DecayReader
-from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, check_translatable
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, translation_problem
 from atoll.method.translation import Translation
 
 EIGHTH = Translation(8)
@@ -24,7 +24,7 @@ def weight() -> torch.Tensor:
 
 
 def translated(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    check_translatable([optimizer])
+    assert translation_problem([optimizer]) is None
     Hyperparameters([optimizer]).follow(EIGHTH.lr_factor, translation=EIGHTH)
     return optimizer
 
@@ -110,5 +110,5 @@ class AdamWithoutHooks(torch.optim.Optimizer):
     ],
 )
 def test_an_optimizer_that_cannot_follow__is_refused(kind: type, settings: dict[str, Any], problem: str) -> None:
-    with pytest.raises(ConfigError, match=f"translates its recipe.*{problem}.*--keep-recipe"):
-        check_translatable([torch.optim.AdamW([weight()]), kind([weight()], **settings)])
+    text = translation_problem([torch.optim.AdamW([weight()]), kind([weight()], **settings)])
+    assert re.search(f"translates its recipe.*{problem}.*--keep-recipe", text)

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 
-from atoll.errors import ConfigError
 from atoll.learner.arguments import OptimizerTraits
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.decay import is_decoupled
@@ -50,6 +49,7 @@ def traits_of(optimizers: Sequence[Any]) -> OptimizerTraits:
         has_muon=has_muon(optimizers),
         has_adam=any(_is_adam(optimizer, group) for optimizer, group in groups),
         scales_decay=any(_scales_decay(optimizer, group) for optimizer, group in groups),
+        translation_problem=translation_problem(optimizers),
     )
 
 
@@ -63,18 +63,19 @@ def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
         )
 
 
-def check_translatable(optimizers: Sequence[Any]) -> None:
-    """Raise ConfigError unless all optimizers can follow the translation of the recipe."""
+def translation_problem(optimizers: Sequence[Any]) -> str | None:
+    """Return why these optimizers cannot follow the translation of the recipe, with a remedy; None if they can."""
     for optimizer in all_innermost(optimizers):
-        problem = _translation_problem(optimizer)
+        problem = _problem_of(optimizer)
         if problem is not None:
-            raise ConfigError(
+            return (
                 f"this run translates its recipe, but {type(optimizer).__name__} {problem}, or start a new run with "
                 "--keep-recipe and without --recipe-batch-tokens"
             )
+    return None
 
 
-def _translation_problem(optimizer: Any) -> str | None:
+def _problem_of(optimizer: Any) -> str | None:
     """Return why an optimizer cannot follow the translation, with a remedy; None if it can."""
     groups = optimizer.param_groups
     if not all(_is_adam(optimizer, group) or _is_muon(optimizer, group) for group in groups):

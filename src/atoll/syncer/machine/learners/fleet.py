@@ -69,16 +69,17 @@ class Fleet:
     def check_step_size(self, name: str, before: Counters, after: Counters) -> str | None:
         """Return why a learner's steps between these counters cannot be part of the plan, if so.
 
-        They would use up the run. Only the plan sets the limit, so no site can get another one refused.
+        They would use up the run. Arrivals do not lower the limit, so no site can get another one refused.
         """
         if not after.steps:  # Tokens without steps break the protocol, which the learner's account reports.
             return None
         plan = self._ctx.plan
         step_tokens = (after.tokens - before.tokens) / max(1, after.steps - before.steps)
         claim = f"learner {name} reports {step_tokens:,.0f} tokens per step"
-        if plan.batch_tokens and step_tokens > UNITS_FACTOR * plan.share_tokens:
+        share_tokens = max(plan.share_tokens, self._ctx.share_tokens)
+        if plan.batch_tokens and step_tokens > UNITS_FACTOR * share_tokens:
             return (
-                f"{claim}, but its share of the recipe's {plan.batch_tokens:,} is only {plan.share_tokens:,.0f}; pass "
+                f"{claim}, but its share of the recipe's {plan.batch_tokens:,} is only {share_tokens:,.0f}; pass "
                 f"tokens to step() in the recipe's unit, or correct the recipe's batch with {NEW_RECIPE_COMMAND}"
             )
         if not plan.batch_tokens and 0 < plan.length.tokens < step_tokens:
@@ -106,8 +107,8 @@ class Fleet:
             self._measured_tokens = max(self._measured_tokens, member.batch_tokens)
         batch_tokens = max([self._measured_tokens, *(other.batch_tokens for other in unmeasured)])
         if plan.batch_tokens:  # The length is in tokens, so any later site may still raise the batch to its share.
-            batch_tokens = min(batch_tokens, plan.share_tokens)
-            is_measured = self._measured_tokens >= plan.share_tokens or len(self._measured_names) >= NAMES_MAX
+            batch_tokens = min(batch_tokens, self._ctx.share_tokens)
+            is_measured = self._measured_tokens >= self._ctx.share_tokens or len(self._measured_names) >= NAMES_MAX
         else:
             is_measured = len(self._measured_names) >= plan.sites
         self._change(replace(self._ctx.fleet, batch_tokens=batch_tokens, is_measured=is_measured))
@@ -119,6 +120,15 @@ class Fleet:
             return members
         members.sort(key=lambda member: member.session.generation)
         return members[: self._ctx.plan.sites - len(self._measured_names)]
+
+    def divide(self, sites: int) -> None:
+        """Record a new number of sites. If they divide the plan's batch, the run's batch is measured again."""
+        fleet = self._ctx.fleet
+        if self._ctx.plan.batch_tokens:
+            fleet = fleet.without_batch()
+            self._measured_names.clear()
+            self._measured_tokens = 0.0
+        self._change(replace(fleet, sites=sites))
 
     def exclude(self, names: Sequence[str]) -> None:
         """Replace the list of excluded learners. They count toward no quorum, batch, budget or epoch (R42)."""

@@ -1,6 +1,6 @@
 """Reports a fleet whose total batch is far larger than the recipe's, so that the run makes too few steps.
 
-A batch that is too small is left to the monitor, because only the tape lists the sites that are merely absent.
+shares.py prevents that, unless the expected sites alone exceed the recipe's batch, or a replaced site returns.
 """
 
 from __future__ import annotations
@@ -14,10 +14,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import RATIO_TOLERANCE, own_batch_of
 
-REMEDY = (
-    "stop some sites, or count all of them with `atoll resume RUN --new-recipe --expected-learners N`. A site that "
-    "still exceeds its share needs a smaller microbatch or fewer data-parallel ranks"
-)
+REMEDY = "stop some sites, or give them a smaller microbatch or fewer data-parallel ranks"
 
 
 class FleetBatch:

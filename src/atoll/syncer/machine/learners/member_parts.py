@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from atoll.common.state_machine import Average
+from atoll.method.batch_share import SiteBatch
 from atoll.method.weighting import Work
 from atoll.protocol.config import STEPS_MAX, RunConfig
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
@@ -98,6 +99,13 @@ class StepTimer:
         self.reported_steps = steps
         self.reported_at_ns = now_ns
         return new_steps
+
+    def scale(self, factor: float) -> None:
+        """Expect steps that take this many times as long."""
+        for average in (self.step_ns, self.mean_step_ns):
+            if average.value is not None:
+                average.value *= factor
+        self.recent_steps_ns = deque((step_ns * factor for step_ns in self.recent_steps_ns), maxlen=RECENT_REPORTS)
 
     def restart_step(self, now_ns: int) -> None:
         """Time the current step from now, because the learner has been waiting for the run to start."""
@@ -202,6 +210,10 @@ class ModelSetup:
     """Checksums of its frozen parameters."""
     lr: float = 0.0
     """Its newest learning rate above 0."""
+    elastic_batch: SiteBatch | None = None
+    """The batch that the syncer has given it; None unless it is elastic."""
+    must_restart: bool = False
+    """Whether it needs a restart to take its share."""
 
     def update(self, report: Report) -> None:
         """Copy the values of a report."""

@@ -18,6 +18,7 @@ from enum import StrEnum
 from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
+from atoll.method.batch_share import SiteBatch
 from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
 from atoll.protocol.messages import GENERATION_SHIFT, NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
@@ -162,9 +163,18 @@ class Member:
 
     @property
     def batch_tokens(self) -> float:
-        """Mean tokens per step; 0 before the first step."""
+        """Tokens per step: its present batch if it is elastic, or else the mean, which is 0 before the first step."""
+        if self.setup.elastic_batch is not None:
+            return self.setup.elastic_batch.tokens
         received = self.account.received
         return received.tokens / received.steps if received.steps else 0.0
+
+    def change_batch(self, batch: SiteBatch) -> None:
+        """Record an elastic learner's batch. Its step time changes in proportion."""
+        before = self.setup.elastic_batch
+        if before is not None:
+            self.pace.scale(batch.tokens / before.tokens)
+        self.setup.elastic_batch = batch
 
     @property
     def passes_per_ns(self) -> float:
@@ -213,6 +223,8 @@ class Roster:
         """Cached result of `ready`; None after any state has changed."""
         self._earliest_deadline_ns: int | None = None
         """Earliest time at which a member can be silent or stalled. Until then, `expire` need not check them all."""
+        self.changes = 0
+        """Counts arrivals, departures and changes of state."""
         self.term = 0
         self.checkpoint_steps = CheckpointSteps(ctx.config)
         self.ended_tokens = 0.0
@@ -231,6 +243,7 @@ class Roster:
         """Rebuild the sorted list. It is a new object, so that a loop over the old one may end sessions."""
         self._ordered = sorted(self._current.values(), key=lambda member: member.session)
         self._ready = None
+        self.changes += 1
 
     def present(self) -> list[Member]:
         """Return connected members in id order."""
@@ -426,6 +439,7 @@ class Roster:
             self._by_stream.pop(member.stream, None)
         member.stream = stream
         self._by_stream[stream] = member
+        self.changes += 1
         self.record_sign(member)
 
     def detach(self, stream: int) -> Member | None:
@@ -492,6 +506,7 @@ class Roster:
         before = member.state
         member.state = MEMBER.move(before, cause)
         self._ready = None
+        self.changes += 1
         if not member.present:
             self.checkpoint_steps.reserve_after(member.position.checkpoint_step)
         self._ctx.write(MemberLine(self._ctx.now_ns, member.session, before.value, member.state.value, reason))

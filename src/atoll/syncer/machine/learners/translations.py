@@ -21,7 +21,7 @@ LONGER_MIN = 1.3
 def own_batch_of(member: Member) -> OwnBatch:
     """Return the batch that a learner's script has stated. Its first steps supply what the script has left out."""
     own = member.setup.recipe.own_batch
-    if not own.tokens:
+    if not own.tokens or member.setup.elastic_batch is not None:
         own = own._replace(tokens=member.batch_tokens)
     if not own.steps_per_epoch:  # It is too late to divide its accumulation.
         own = own._replace(steps_per_epoch=member.position.first_steps_per_epoch, accumulation=1)
@@ -29,7 +29,7 @@ def own_batch_of(member: Member) -> OwnBatch:
 
 
 def changes_for(ctx: Context, member: Member) -> SiteChanges:
-    return site_changes(ctx.live_config, ctx.plan, own_batch_of(member))
+    return site_changes(ctx.live_config, ctx.plan, own_batch_of(member), ctx.sites)
 
 
 def _is_similar(changes: SiteChanges, other: SiteChanges) -> bool:
@@ -68,7 +68,7 @@ class ChangeNotices:
         plan = self._ctx.plan
         if plan.batch_tokens:
             return self._describe_translation(member, changes)
-        if changes.steps < inf and plan.sites > 1:
+        if changes.steps < inf and self._ctx.sites > 1:
             return self._describe_short_run(changes)
         return None
 
@@ -84,7 +84,7 @@ class ChangeNotices:
         text = f"the recipe has {plan.describe_length()}; for a site with {own_tokens:,.0f} tokens per step, {effect}"
         if script.declared is not None:
             return text
-        if changes.translation.batch_ratio == 1 and plan.sites > 1:
+        if changes.translation.batch_ratio == 1 and self._ctx.sites > 1:
             text += "; to get a share of that batch, a loop must pass batch_tokens= and micro_batch_tokens= to join"
         if changes.translation.batch_ratio == BATCH_RATIO_MAX:
             text += "; check that all scripts pass tokens to step(), not rows"
@@ -100,14 +100,15 @@ class ChangeNotices:
         if phrases:
             actions = f"{', '.join(phrases)} and {actions}"
         return (
-            f"with {self._ctx.plan.sites} learners, the run takes about {changes.steps:,.0f} steps. To match your "
+            f"with {self._ctx.sites} learners, the run takes about {changes.steps:,.0f} steps. To match your "
             f"recipe's result, Atoll {actions} (--keep-recipe turns this off)"
         )
 
     def _advise_length(self, member: Member, changes: SiteChanges) -> None:
         """Warn once if the changes cannot make up for the steps that a short run lacks."""
         plan = self._ctx.plan
-        shortfall = plan.sites / changes.batch_divisor
+        sites = self._ctx.sites
+        shortfall = sites / changes.batch_divisor
         needed = length_factor(shortfall, changes.steps / self._ctx.config.interval, changes.short_run_factor)
         if needed < LONGER_MIN or self._has_advised_length:
             return
@@ -115,7 +116,7 @@ class ChangeNotices:
         # The exponent is below 1, because more epochs also bring more rounds, which narrow the gap too.
         epochs = ceil(10 * needed ** (2 / 3) * plan.length.epochs) / 10
         text = (
-            f"expect a worse model than from one machine: this run is short for {plan.sites} learners; train for about "
+            f"expect a worse model than from one machine: this run is short for {sites} learners; train for about "
             f"{epochs:g} epochs to close the gap (atoll set RUN epochs={epochs:g})"
         )
         self._ctx.report_harm(text)

@@ -276,6 +276,7 @@ class RunProgress:
         position = member.position
         is_slowest = position.passes > 0 and position.epochs <= self.epochs
         changes = changes_for(self._ctx, member)
+        batch = member.setup.elastic_batch
         return Progress(
             done,
             self._per_step(member),
@@ -290,6 +291,9 @@ class RunProgress:
             rollbacks=self._ctx.rollbacks,
             fleet_per_step=self._recipe_progress_per_ns * member.pace.recent_step_ns,
             checkpoint_step=self._roster.checkpoint_steps.highest,
+            accumulation=0 if batch is None else batch.accumulation,
+            batch_divisor=changes.batch_divisor,
+            must_restart=member.setup.must_restart,
         )
 
     def _per_step(self, member: Member) -> float:
