@@ -15,6 +15,7 @@ from typing import NoReturn
 
 from atoll.cli import arguments
 from atoll.cli.console import Console, warn
+from atoll.cli.repeated_command import check_no_unfinished_run
 from atoll.cli.run_end import report_failures
 from atoll.cli.run_options import Run, runnable
 from atoll.cli.run_start import start_run
@@ -59,6 +60,8 @@ def main(options: Run) -> int:
         return join_run(options, run_dir, command)
     if sys.platform != "linux":
         raise ConfigError(f"a run's syncer needs Linux; start the run there, and join it from here with {JOIN}")
+    if options.run is None:
+        check_no_unfinished_run(options, default_run_dir(command))
     return start_run(options, run_dir, command)
 
 

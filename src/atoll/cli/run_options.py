@@ -37,7 +37,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
     \b
         atoll run --run runs/first --expected-learners 2 -- torchrun ...   # the first of two sites
         ATOLL_JOIN=atoll1:... atoll run -- torchrun ...                    # the second
-        atoll run --learners 2 train.py --lr 3e-4                          # both on this machine
+        atoll run --run runs/local --learners 2 train.py --lr 3e-4         # both on this machine
 
     Ctrl-C saves the model and pauses the run; the same command with --run DIR continues it. Exit status 0 means that
     the run is over, or that this job has ended as planned. If ATOLL_JOIN is set, the learners join that run instead of
@@ -50,7 +50,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
     )
     run: Location | None = option(
         "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues. "
-        "Default: runs/<time>-<script>."
+        "Default: runs/<time>-<script>, unless the same command has an unfinished run in runs/."
     )
     eval: str | None = option(
         'Also start `atoll eval` with this command, such as "python evaluate.py". It sees only GPUs that no learner '

@@ -16,6 +16,7 @@ from atoll.cli.continuation import (
     report_over,
     warn_of_ignored_options,
 )
+from atoll.cli.repeated_command import digest_of_command, record_command
 from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, is_local, urls_in
 from atoll.cli.run_end import close_run, closing_lines, report_failures
 from atoll.cli.run_options import Run, runnable
@@ -72,6 +73,7 @@ class PreparedRun:
 
 def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners. Return the exit status."""
+    command_digest = digest_of_command(options)
     existing_id = owner_of(run_dir)
     exists = existing_id is not None
     if exists and is_unstarted_fork(run_dir):
@@ -94,6 +96,7 @@ def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
         if exists and given_address(options, run_dir) is None:  # Otherwise its syncer can stand by.
             wait_for_last_syncer(run_dir, warn)
         prepared = _prepare(options, run_dir, run_id, console)
+        record_command(run_dir, command_digest)
         _announce(prepared, console)
         run = _create_processes(prepared, command, console)
         with console.displaying():

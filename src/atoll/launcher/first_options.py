@@ -34,7 +34,7 @@ def store_options(options: RunOptions, run: Location) -> None:
     """Store the options of a run that no learner has joined yet, or that gets its `--init` only now."""
     if _has_begun(run) and options.init is None:
         return
-    values = _given_options(options)
+    values = given_options(options)
     if options.init is not None:
         values["init"] = str(options.init.absolute())
     write_atomic(run / OPTIONS_FILE, json.dumps(values).encode() + b"\n")
@@ -49,10 +49,11 @@ def with_stored_options(options: Options, run: Location) -> Options:
         stored = {name: value for name, value in stored.items() if name not in Length._fields}
     if "init" in stored and _has_model(run):
         del stored["init"]
-    return replace(options, **(stored | _given_options(options)))
+    return replace(options, **(stored | given_options(options)))
 
 
-def _given_options(options: RunOptions) -> dict[str, Any]:
+def given_options(options: RunOptions) -> dict[str, Any]:
+    """Return the options that differ from their defaults, except those of the machine."""
     return {name: getattr(options, name) for name, default in DEFAULTS.items() if getattr(options, name) != default}
 
 
@@ -74,4 +75,4 @@ def _read_options(run: Location) -> dict[str, Any]:
         return {}
     except (ValueError, msgspec.ValidationError) as error:
         raise RunError(f"{file} cannot be read ({error}); delete it, and repeat all options of the run") from error
-    return _given_options(stored)
+    return given_options(stored)

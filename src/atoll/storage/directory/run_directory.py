@@ -2,6 +2,7 @@
 
 run.toml             resolved settings
 options.json         the options of its first start (launcher/first_options.py)
+commands             digests of the commands that have started it (cli/repeated_command.py)
 layout.json          the tensors of the model: names, shapes, dtypes; and a hash of their cut into fragments and shards
 tape/                every decision (storage/tape/files.py)
 terms/               which syncer holds the run (storage/directory/terms.py)
@@ -46,6 +47,7 @@ LAYOUT_BYTES_MAX = 256 * 1024 * 1024
 LAYOUT_SCHEMA = 1
 SETTINGS_FILE = "run.toml"
 OPTIONS_FILE = "options.json"
+COMMANDS_FILE = "commands"
 FORK_MARKER = "unfinished-fork"
 """Exists while `atoll fork` writes this run, and if that was interrupted."""
 SITES_FOLDER = "sites"
@@ -63,7 +65,8 @@ MODEL_FOLDER = "model"
 RUN_FILES = (
     "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, EXPIRED_TICKET_FILE, KEY_FILE,
     "request.json", "paused", "review", "evals.jsonl", CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
-    MODEL_FOLDER, SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE, SETTINGS_FILE,
+    MODEL_FOLDER, SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, COMMANDS_FILE, OPTIONS_FILE,
+    SETTINGS_FILE,
 )  # fmt: skip
 """Everything that a run creates in its directory, in the order in which `remove_run` removes it."""
 
