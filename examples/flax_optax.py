@@ -1,6 +1,6 @@
 """A Flax model trained with Optax, on a toy regression task. Needs `pip install ".[jax]" flax optax`.
 
-atoll run --learners 2 examples/flax_optax.py
+atoll run --run runs/flax --learners 2 examples/flax_optax.py
 """
 
 from functools import partial

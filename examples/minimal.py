@@ -1,6 +1,6 @@
 """The smallest script that joins a run. Its four lines for Atoll are marked; without them it is plain PyTorch.
 
-atoll run --learners 2 examples/minimal.py
+atoll run --run runs/minimal --learners 2 examples/minimal.py
 """
 
 import pydoc_data.topics

@@ -1,6 +1,6 @@
 """A training loop of Accelerate, with gradient accumulation, as a learner.
 
-atoll run --learners 2 accelerate_loop.py
+atoll run --run runs/accelerate --learners 2 accelerate_loop.py
 """
 
 import torch

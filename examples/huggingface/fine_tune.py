@@ -1,7 +1,7 @@
 """Fine-tune a language model with Hugging Face's Trainer, in a script that needs no change for Atoll.
 
-atoll run --learners 2 fine_tune.py --model distilbert/distilgpt2 --data my_texts/*.txt
-atoll run --learners 2 fine_tune.py --lora 8                            trains small adapters instead of all weights
+atoll run --run runs/full --learners 2 fine_tune.py --model distilbert/distilgpt2 --data my_texts/*.txt
+atoll run --run runs/lora --learners 2 fine_tune.py --lora 8            trains small adapters instead of all weights
 """
 
 import argparse

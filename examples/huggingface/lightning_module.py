@@ -1,6 +1,6 @@
 """A LightningModule as a learner. Only the import and the callback differ from a script for one machine.
 
-atoll run --learners 2 lightning_module.py
+atoll run --run runs/lightning --learners 2 lightning_module.py
 """
 
 import lightning

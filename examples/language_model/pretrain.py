@@ -1,8 +1,8 @@
 """Pretrain with a data-parallel recipe, in the manner of nanochat. Atoll takes nine lines, and README.md has the diff.
 
 python shards.py data
-atoll run --learners 2 -- torchrun --nproc-per-node 2 pretrain.py data      two sites of two ranks each
-ATOLL_JOIN=off torchrun --nproc-per-node 2 pretrain.py data                 alone
+atoll run --run runs/pretrain --learners 2 -- torchrun --nproc-per-node 2 pretrain.py data    two sites of two ranks
+ATOLL_JOIN=off torchrun --nproc-per-node 2 pretrain.py data                                   alone
 """
 
 import argparse

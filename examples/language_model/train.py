@@ -1,6 +1,6 @@
 """Train a small language model on Python code. The same loop trains in three ways:
 
-atoll run --learners 2 train.py                         decoupled: learners exchange their work in the background
+atoll run --run runs/first --learners 2 train.py        decoupled: learners exchange their work in the background
 torchrun --nproc-per-node 2 train.py --steps 1000       data-parallel: ranks average their gradients at every step
 python train.py --steps 1000                            alone
 """
