@@ -65,7 +65,7 @@ class Contract:
         assert 0.95 < story.starts("report", "c")[-1][-1]["progress"] <= 1
 
     def test_a_new_plan__restarts_a_site__which_then_waits_with_its_old_config(self, story: Story) -> None:
-        _, restart, afterwards = story.outdated_output.partition("restarts to read its config")
+        _, restart, afterwards = story.outdated_output.partition(" restarts: ")
         assert restart, story.outdated_output
         assert "in the run and" in afterwards
         assert "Traceback" not in afterwards

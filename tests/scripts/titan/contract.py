@@ -66,13 +66,15 @@ def split():
 def train(engine, compute=TrainingEngine.forward_backward, **step):
     if witness.is_due("fail-loader"):
         raise DataloaderExhaustedError
-    [[batch]] = step["microbatch_groups"]
+    batches = [batch for [batch] in step["microbatch_groups"]]
     if witness.RECIPE_BATCH_TOKENS:
-        batch.labels[::2] = IGNORE_INDEX
-        batch.loss_token_counts.floor_divide_(2)
+        for batch in batches:
+            batch.labels[::2] = IGNORE_INDEX
+            batch.loss_token_counts.floor_divide_(2)
         step["global_loss_token_counts"].floor_divide_(2)
     result = compute(engine, **step)
-    witness.trained_on(batch.input[~batch.padding_mask], result.loss.item() * engine.parallelism_context.world_size)
+    ids = torch.cat([batch.input[~batch.padding_mask] for batch in batches])
+    witness.trained_on(ids, result.loss.item() * engine.parallelism_context.world_size)
     return result
 
 
