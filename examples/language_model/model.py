@@ -44,8 +44,7 @@ class Block(nn.Module):
     def attention(self, x_BTC: Tensor) -> Tensor:
         """Let each position read from itself and earlier ones."""
         query, key, value = (
-            layer(x_BTC).unflatten(-1, (-1, HEAD_CHANNELS)).transpose(1, 2)
-            for layer in (self.query, self.key, self.value)
+            layer(x_BTC).unflatten(-1, (-1, HEAD_CHANNELS)).transpose(1, 2) for layer in (self.query, self.key, self.value)
         )
         query = rotate(norm(query))
         key = rotate(norm(key))

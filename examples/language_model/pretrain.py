@@ -1,4 +1,4 @@
-"""Pretrain with a data-parallel recipe, in the manner of nanochat. Atoll takes ten lines, and README.md has the diff.
+"""Pretrain with a data-parallel recipe, in the manner of nanochat. Atoll takes nine lines, and README.md has the diff.
 
 python shards.py data
 atoll run --run runs/pretrain --learners 2 -- torchrun --nproc-per-node 2 pretrain.py data    two sites of two ranks
@@ -88,8 +88,7 @@ def save_checkpoint(step: int) -> None:
         print(f"saved {save(save_folder, step, plain_model, optimizer)}", flush=True)
 
 
-recipe = {"steps": steps, "batch_tokens": batch, "micro_batch_tokens": micro}
-learner = atoll.join(model, optimizer, **recipe, elastic=True, resumed_step=step)
+learner = atoll.join(model, optimizer, steps=steps, batch_tokens=batch, micro_batch_tokens=micro, elastic=True, resumed_step=step)
 batches = micro_batches(atoll.files(args.paths), args.micro_rows)
 while learner.running:
     set_lr(learner.recipe_step)

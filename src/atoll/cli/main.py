@@ -87,7 +87,7 @@ def atoll() -> None:
     Put `atoll run` before your usual command. It prints the line with which the other sites join:
 
     \b
-        atoll run --run runs/first --expected-learners 2 -- torchrun ...
+        atoll run --run runs/first -- torchrun ...
     """
 
 

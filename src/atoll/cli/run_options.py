@@ -35,7 +35,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
     call atoll.join (see the README). Give the command last, with its own options:
 
     \b
-        atoll run --run runs/first --expected-learners 2 -- torchrun ...   # the first of two sites
+        atoll run --run runs/first -- torchrun ...   # the first of two sites
         ATOLL_JOIN=atoll1:... atoll run -- torchrun ...                    # the second
         atoll run --run runs/local --learners 2 train.py --lr 3e-4         # both on this machine
 

@@ -19,8 +19,8 @@ HELP_DEFAULTS = {
 }
 """The defaults of `RunConfig` that `--help` shows. Those that are computed at run time are left out."""
 EXPECTED_LEARNERS_HELP = (
-    "Total number of learners expected across all machines. Atoll divides a recipe's batch by this number, and adapts "
-    "short runs to it. Training begins when all are ready, or after 30 seconds if some have not connected."
+    "Number of learners on all machines to wait for, and to size the syncer by. Training begins when they are ready, "
+    "or after 30 seconds if some have not connected. More may join at any time."
 )
 RENAMED_OPTIONS = {
     "--min-ready": "--expected-learners",
