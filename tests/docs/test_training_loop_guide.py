@@ -9,11 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, Subset
 
 import atoll
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.step_values import StepMetrics
+from tests.support.data_fleet import Fleet, Site
 from tests.support.fixed_leases import Reader
 from tests.support.guide_snippets import names, way_back
 from tests.support.paths import ROOT
@@ -125,6 +126,30 @@ def test_sampler__shares_the_rows() -> None:
     reader = space["loader"].sampler.leases = Reader(leased=64)
     assert next(iter(space["loader"])).tolist() == rows_at(0, 32, 64, "r").tolist()
     assert reader.rows.drawn == 32
+
+
+class Indexed(IterableDataset):
+    def __iter__(self):
+        raise AssertionError("a shortcut never calls this")
+
+    def __len__(self) -> int:
+        return 20_000
+
+    def __getitem__(self, index: int) -> int:
+        return range(len(self))[index]
+
+
+def test_shortcuts__read_a_stream_by_its_rows() -> None:
+    def batches(loader: DataLoader, by) -> list[int]:
+        return Site(Fleet(by=by), lambda: loader).rows(100)
+
+    dataset = Indexed()
+    space = {"learner": SimpleNamespace(batches=batches), "loader": DataLoader(dataset, 10)}
+    exec(snippet("rows"), space)
+    assert len(set(space["batches"])) == 1000
+    exec(snippet("by={web"), space | {"dataset": dataset, "Subset": Subset}, space)
+    assert max(space["batches"]) < 12_000
+    assert sum(row >= 9000 for row in space["batches"]) == pytest.approx(100, abs=30)
 
 
 def test_all_snippets_are_here() -> None:

@@ -94,7 +94,7 @@ def test_an_elastic_loop__grows_to_three_sites_and_loses_one__without_losing_a_s
     assert len(set(rows)) == len(rows)
 
 
-@pytest.mark.parametrize(("kind", "ranks"), [("stored", 2), ("stream", 1), ("short", 1)])
+@pytest.mark.parametrize(("kind", "ranks"), [("stored", 2), ("short", 1)])
 def test_another_loop__restarts_alone__after_its_upload(sites: Sites, kind: str, ranks: int) -> None:
     first = sites.start("a", kind, ranks=ranks)
     sites.await_rows(first, "a.0", 24 // ranks)
@@ -105,6 +105,25 @@ def test_another_loop__restarts_alone__after_its_upload(sites: Sites, kind: str,
     assert [output.count("restarts: sites have come or gone") for output in outputs[:2]] == [1, 0]
     assert sites.ends("a") == [(ReasonCode.NEW_SHARE, 0), (ReasonCode.FINISHED, 0)]
     rows = [row for rank in ("a.0", "a.1", "b.0") for step in sites.steps(rank) for row in step["rows"]]
+    assert len(set(rows)) == len(rows)
+
+
+@pytest.mark.parametrize("kind", ["program", "stream"])
+def test_a_third_site__shrinks_the_micro_batch__unless_a_stream_is_divided_by_batches(sites: Sites, kind: str) -> None:
+    first = sites.start("a", kind)
+    sites.await_rows(first, "a.0", 24)
+    second = sites.start("b", kind)
+    sites.await_rows(second, "b.0", 12)
+    sites.await_rows(first, "a.0", 12)
+    third = sites.start("c", kind)
+    if kind == "stream":
+        assert any("is a spare" in line for line in third.stdout)
+    else:
+        for rank in ("a.0", "b.0", "c.0"):
+            sites.await_rows(third, rank, 8)
+    sites.finish(first, second, third)
+    assert sites.history("a.0") == [(24, 1), (12, 2), (8, 3)][: 2 if kind == "stream" else 3]
+    rows = [row for rank in ("a.0", "b.0", "c.0") for step in sites.steps(rank) for row in step["rows"]]
     assert len(set(rows)) == len(rows)
 
 

@@ -13,8 +13,9 @@ import pytest
 import torch
 
 import atoll
+from atoll.errors import ConfigError
 from atoll.learner import recipe_share
-from atoll.learner.arguments import JoinArguments, LoopBatch
+from atoll.learner.arguments import JoinArguments, LoopBatch, loop_batch_of
 from atoll.learner.options import JoinOptions
 from atoll.protocol.config import Length
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
@@ -53,6 +54,15 @@ def test_the_share_of_two_ranks(monkeypatch, arguments: dict, options, accumulat
     else:
         assert share.recipe == DeclaredRecipe(*declared, options.learners, BatchChoice(ANY, share.batch))
     assert recipe_share.share_of_loop(joined, "", data_ranks=2, is_private=True).recipe is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"), [((None, None, True), "elastic=True needs batch_tokens="), ((64, 8, 1), "True or False")]
+)
+def test_elastic__needs_a_batch__and_is_a_flag(arguments: tuple, words: str) -> None:
+    *batch, elastic = arguments
+    with pytest.raises(ConfigError, match=words):
+        loop_batch_of(*batch, elastic=elastic)
 
 
 @pytest.fixture

@@ -1,4 +1,7 @@
-"""Accumulates its share of a recipe, and records each step: shares.py elastic|stored|stream|short."""
+"""Accumulates its share of a recipe, and records each step: shares.py elastic|stored|short|program|stream.
+
+A program may shrink its micro-batch, and `stream` is such a program with a stream that is divided by batches.
+"""
 
 import json
 import os
@@ -9,9 +12,11 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import atoll
+from atoll.learner.recipe_share import ConfigRecipe, fetch_share
+from atoll.plugin import SiteBatch
+from atoll.protocol.config import Length
 
 KIND = sys.argv[1]
-MICRO_ROWS = 2
 BATCH_ROWS = 24
 RANK = int(os.environ.get("RANK", "0"))
 RANKS = int(os.environ.get("WORLD_SIZE", "1"))
@@ -30,17 +35,25 @@ model = torch.nn.Linear(1, 2)
 if RANKS > 1:
     model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-loader = DataLoader(Stream() if KIND == "stream" else range(ROWS), MICRO_ROWS)
+micro_rows = 2
 
 if KIND == "short":
-    options = atoll.JoinOptions(accumulation=BATCH_ROWS // MICRO_ROWS)
+    options = atoll.JoinOptions(accumulation=BATCH_ROWS // micro_rows)
     learner = atoll.join(model, optimizer, epochs=1, steps_per_epoch=ROWS // BATCH_ROWS, options=options)
     first_accumulation = options.accumulation // learner.batch_divisor
+elif KIND in ("program", "stream"):
+    configured = SiteBatch(row_tokens=1, replicas=RANKS, micro_rows=12, micro_rows_multiple=4)
+    recipe = ConfigRecipe(site_batch=configured, batch_tokens=BATCH_ROWS, length=Length(steps=10**5))
+    share = fetch_share(recipe, RANK, lambda own: [own])
+    micro_rows = share.batch.micro_rows
+    learner = atoll.join(model, optimizer, tokens=share.recipe.tokens, options=atoll.JoinOptions(recipe=share.recipe))
+    first_accumulation = share.batch.accumulation
 else:
-    recipe = {"steps": 10**5, "batch_tokens": BATCH_ROWS, "micro_batch_tokens": MICRO_ROWS}
+    recipe = {"steps": 10**5, "batch_tokens": BATCH_ROWS, "micro_batch_tokens": micro_rows}
     learner = atoll.join(model, optimizer, **recipe, elastic=KIND == "elastic")
     first_accumulation = learner.accumulation
 
+loader = DataLoader(Stream() if KIND == "stream" else range(ROWS), micro_rows)
 batches = iter(learner.batches(loader))
 while learner.running:
     accumulation = learner.accumulation if KIND == "elastic" else first_accumulation

@@ -126,6 +126,19 @@ def test_a_surplus_site__waits_as_a_spare__and_steps_in(first: LearnerSpec, reme
     assert not counts(world)
 
 
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_the_syncer__ends_only_once_it_has_sent_its_spares_away__or_they_are_gone(is_alive: bool) -> None:
+    world = world_of(site("a", replicas=24, steps=12), replace(site("b", 20), latency_ns=S))
+    world.run_until(lambda: not world.syncer.core.finish.joinable, limit_s=300)
+    if not is_alive:
+        world.crash("b")
+    world.run()
+    wait_until_ns = world.clock.now_ns + 2 * S
+    while world.clock.now_ns < wait_until_ns and world.clock.run_next():
+        pass
+    assert not world.agents["b"].alive
+
+
 def test_a_spare__waits_again__if_the_site_that_it_has_replaced_returns() -> None:
     world = world_of(site("a", replicas=24), site("b", 100, replicas=24))
     wait(world, 150 * S)

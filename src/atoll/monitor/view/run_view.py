@@ -309,9 +309,9 @@ class RunView:
         self.alerts.on_notice(line)
         self.lifecycle.on_notice(line)
         self.progress.on_notice(line)
-        if line.about == SITE_CHANGES and line.text not in self.site_changes:
-            self.site_changes.append(line.text)
-            del self.site_changes[:-SITE_CHANGES_MAX]
+        if line.about == SITE_CHANGES:
+            earlier = [text for text in self.site_changes if text != line.text]
+            self.site_changes = [*earlier, line.text][-SITE_CHANGES_MAX:]
         self.history.add_notice(line.now_ns, line.text)
 
     # ------------------------------------------------------------ lines about a learner

@@ -288,7 +288,9 @@ class Syncer:
         for slot in sorted(self.slots.live.values(), key=lambda slot: slot.number):
             changed |= self.slots.try_collect(slot)
             changed |= self.slots.merging.try_merge(slot)
-        changed |= self.finish.advance()
+        awaits_spares = self.finish.phase is Phase.FINISHED and self._ctx.now_ns < self._shares.spares_until_ns
+        if not awaits_spares:
+            changed |= self.finish.advance()
         changed |= self._admission.review()
         return changed
 
@@ -296,6 +298,7 @@ class Syncer:
         deadlines = [
             self.roster.next_deadline_ns(),
             self._shares.next_deadline_ns(),
+            self._shares.spares_until_ns if self.finish.phase is Phase.FINISHED else None,
             self.slots.next_deadline_ns(),
             self.finish.next_deadline_ns(),
             self._early_end.next_deadline_ns(),
@@ -407,7 +410,9 @@ class Syncer:
     def _on_stream_opened(self, event: StreamOpened) -> None:
         refusal = self._handshake.refusal(event.hello)
         member = self._handshake.resumed(event.hello)
-        if refusal is None and member is None:
+        if refusal is not None:
+            self._shares.dismiss(event.hello.name)
+        elif member is None:
             refusal = self._shares.refusal(event.hello)
         if refusal is not None:
             self._ctx.send(event.stream, refusal)

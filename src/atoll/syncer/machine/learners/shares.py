@@ -23,6 +23,8 @@ from atoll.syncer.machine.learners.translations import own_batch_of
 
 ABSENCE_NS = 600 * SECOND_NS
 """An absence is long after this time. Restarting a large site takes minutes."""
+SPARE_WAIT_NS = 10 * SECOND_NS
+"""Time within which a spare asks again. It does so every second, but a distant one connects slowly."""
 LAST_RESTART_PROGRESS = 0.9
 """No site restarts after this progress, because the run might end before the site is back."""
 
@@ -51,8 +53,8 @@ class Shares:
         self._phase = _RunPhase()
         self._shortage: _Shortage | None = None
         self._reviewed_changes = -1
-        self._spares: set[str] = set()
-        """Names of the spares that have been announced."""
+        self._spares: dict[str, int] = {}
+        """Time until which each spare is expected to ask again, by name."""
 
     @property
     def next_count(self) -> int:
@@ -93,7 +95,7 @@ class Shares:
         ]
         ratio = self._excess(others, hello.recipe)
         if ratio is None:
-            self._spares.discard(hello.name)
+            self.dismiss(hello.name)
             return None
         can_all_follow = all(map(_can_follow, [hello.recipe, *(member.setup.recipe for member in others)]))
         remedy = "use a smaller micro-batch or fewer data-parallel ranks"
@@ -103,10 +105,24 @@ class Shares:
             f"learner {hello.name} is a spare until another site leaves, because the sites' batches would add up to "
             f"{ratio:.2g} times the recipe's; for smaller shares, {remedy}"
         )
-        if hello.name not in self._spares and len(self._spares) < NAMES_MAX:
-            self._spares.add(hello.name)
-            self._ctx.notice(text, SITE_CHANGES)
+        self._record_spare(hello.name, text)
         return Refuse(RefusalKind.PAUSED, text)
+
+    def _record_spare(self, name: str, text: str) -> None:
+        if name not in self._spares:
+            if len(self._spares) >= NAMES_MAX:
+                return
+            self._ctx.notice(text, SITE_CHANGES)
+        self._spares[name] = self._ctx.now_ns + SPARE_WAIT_NS
+
+    def dismiss(self, name: str) -> None:
+        """Stop expecting a learner as a spare, because it has got another answer."""
+        self._spares.pop(name, None)
+
+    @property
+    def spares_until_ns(self) -> int:
+        """Time until which a spare may still ask. A syncer that exits before then cannot tell it of the run's end."""
+        return max(self._spares.values(), default=0)
 
     def _excess(self, members: Sequence[Member], newcomer: Recipe | None = None) -> float | None:
         """Return the sites' total batch relative to the recipe's, or None if they may all train."""
