@@ -141,7 +141,9 @@ class Indexed(IterableDataset):
 
 def test_shortcuts__read_a_stream_by_its_rows() -> None:
     def batches(loader: DataLoader, by) -> list[int]:
-        return Site(Fleet(by=by), lambda: loader).rows(100)
+        fleet = Fleet()
+        fleet.by = by
+        return Site(fleet, lambda: loader).rows(100)
 
     dataset = Indexed()
     space = {"learner": SimpleNamespace(batches=batches), "loader": DataLoader(dataset, 10)}
