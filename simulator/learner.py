@@ -12,13 +12,13 @@ from atoll.common.state_machine import Wake
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
 from atoll.learner.core import LearnerCore, ToAgent, split_off_updates
 from atoll.learner.machine.events import (
+    NEW_SHARE,
     AgentRestarted,
     ApplyUpdate,
     Capture,
     CaptureSeed,
     CopyOut,
     End,
-    EndKind,
     LearnerEvent,
     ModelAction,
     Revert,
@@ -231,7 +231,7 @@ class SimLearner:
 
     def agent_died(self) -> None:
         self._agent_died = True
-        self.push(StreamLost("the agent ended"))
+        self.push(StreamLost("the agent ended", of_agent=True))
 
     # ------------------------------------------------------------ called by the core
 
@@ -313,9 +313,9 @@ class SimLearner:
     def _end(self, action: End) -> None:
         self._world.checkers.sessions.ends(self, action)
         self.alive = False
-        if not action.ok:
+        if not action.ok and self.machine.unsent_work is not None:
             self.agent.die()
-        elif action.kind is EndKind.NEW_SHARE:
+        if action.reason == NEW_SHARE.text:
             self._world.restart_later(self.agent.spec)
 
     # ------------------------------------------------------------ steps and waits

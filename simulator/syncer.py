@@ -165,11 +165,11 @@ class SimSyncer:
         self._term += 1  # This cancels the restart that `die` has scheduled.
         self._world.clock.call_after(loading_ns, self._restart)
 
-    def pause(self) -> None:
-        """Simulate `atoll pause`."""
+    def pause(self, *, restarts_sites: bool = False) -> None:
+        """Simulate `atoll pause`, or the pause with which `atoll resume --new-recipe` begins."""
         self.is_paused = True
         self.was_paused = True
-        self.feed(PauseRequested(holds_sites=True))
+        self.feed(PauseRequested(holds_sites=True, restarts_sites=restarts_sites))
 
     def resume(self) -> None:
         """Simulate `atoll resume`."""

@@ -65,10 +65,14 @@ def test_join__connected_at_the_last_moment__still_waits_for_the_parameters(
 
 
 @pytest.mark.slow
-def test_leaving_early__says_how_much_is_lost(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_leaving_early__with_other_weights__says_how_much_is_lost(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
     address = serving(start)
-    learner = atoll.join(*small_model(), address=address, name="a", timeout_s=30.0)
+    model, optimizer = small_model()
+    learner = atoll.join(model, optimizer, address=address, name="a", timeout_s=30.0)
     learner.step(100, 1.0)
+    model.load_state_dict(small_model()[0].state_dict())
     learner.close()
     [line] = [record.getMessage() for record in caplog.records if "leaves at" in record.getMessage()]
     assert "of its 100 tokens the last 100 are not merged yet" in line

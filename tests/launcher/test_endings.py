@@ -43,6 +43,7 @@ def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path) -> None:
     assert process.returncode == 0, out
     view = fold_run(tmp_path / "run")
     assert (view.phase, view.lifecycle.was_stopped) == ("over", True)
+    assert max(session_ends(tmp_path / "run")[0].lost) == 0
 
 
 @pytest.mark.parametrize("way", ["break", "exit 0", "caught by the caller"])
@@ -54,7 +55,38 @@ def test_without_close__the_run_waits__and_the_launcher_exits_with_the_remedy(st
     assert "learner.leave()" in line
     view = fold_run(tmp_path / "run")
     assert (view.phase, view.lifecycle.was_stopped) == ("paused", False)
-    assert max(session_ends(tmp_path / "run")[0].lost) > 0, "the script may have changed its model since the last step"
+    assert max(session_ends(tmp_path / "run")[0].lost) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "code", "is_uploaded"),
+    [
+        ("close", ReasonCode.LEFT, True),
+        ("break in with", ReasonCode.LEFT, True),
+        ("break", ReasonCode.JOB_ENDED, True),
+        ("restart", ReasonCode.NEW_RECIPE, True),
+        ("exit 0 after SIGTERM", ReasonCode.INTERRUPTED, True),
+        ("SIGTERM without an agent", ReasonCode.INTERRUPTED, True),
+        ("load and break", ReasonCode.JOB_ENDED, False),
+        ("load and close", ReasonCode.LEFT, False),
+        ("load and leave", ReasonCode.JOB_ENDED, False),
+        ("caught and closed", ReasonCode.FAILED, False),
+    ],
+)
+def test_an_end__uploads_what_training_produced__or_reports_the_loss(
+    start_atoll, start_python, tmp_path: Path, way: str, code: ReasonCode, is_uploaded: bool
+) -> None:
+    run = tmp_path / "run"
+    syncer = start_atoll("syncer", *RUN, "--steps", "4000")
+    wait_for((run / "ticket").exists, "the ticket", of=syncer)
+    out = start_python(SCRIPT, way, ATOLL_JOIN=str(run), ATOLL_NAME="a").communicate()[0]
+    wait_for(lambda: session_ends(run), "the end of the session")
+    [end] = session_ends(run)
+    assert (end.reason.code, max(end.lost) == 0) == (code, is_uploaded), out
+    assert ("are not merged yet" in out) != is_uploaded, out
+    assert ("no longer holds the weights of its last step" in out) == way.startswith("load"), out
+    assert "Traceback" not in out
 
 
 def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll, tmp_path: Path) -> None:

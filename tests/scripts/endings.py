@@ -14,6 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
+from atoll.errors import NewPlanError
 from atoll.learner.api import BaseLearner
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.backend import ModelBackend
@@ -38,9 +39,15 @@ class Model(ModelBackend):
         for spec, start, stop in part.offsets():
             self.weights[spec.name][:] = values[start:stop]
 
+    def mark_trained(self):
+        trained = self.weights["a"].copy()
+        return lambda: np.array_equal(trained, self.weights["a"])
+
+
+model = Model()
+
 
 def train(steps=JOB_STEPS):
-    model = Model()
     learner = BaseLearner(model, join_run(model, JoinArguments()))
     return learner, batches(learner, model, steps)
 
@@ -99,6 +106,17 @@ def main(way):
         case "exit 0 after SIGTERM":
             signal.raise_signal(signal.SIGTERM)
             sys.exit(0)
+        case "load and break" | "load and close" | "load and leave":
+            model.weights["a"][:] = 7
+            {"break": list, "close": learner.close, "leave": learner.hand_over}[way.split()[-1]]()
+        case "SIGTERM without an agent":
+            learner._rank.client.process.kill()
+            learner._rank.client.process.wait()
+            signal.raise_signal(signal.SIGTERM)
+            learner.exchange(tokens=10, loss=1.0)
+        case "restart":
+            with learner.record_errors():
+                raise NewPlanError("start this script again")
         case "vanish":
             os._exit(0)
     return 0

@@ -7,10 +7,13 @@ import pytest
 from atoll.learner.machine.offline import OfflineProgress
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RefusalKind
+from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import SessionEndLine
 from simulator.specs import LearnerSpec, S
+from simulator.world import World
 from tests.simulation.faults import FaultWorld
 from tests.simulation.plan import Fault, Plan
+from tests.support.world_tapes import equal
 
 PAUSE = Fault(kind="operator pauses", at_ns=8 * S, for_ns=200 * S)
 MISSES_THE_NOTICE = Fault(kind="machine lost", at_ns=8 * S - 1, for_ns=S)
@@ -58,6 +61,34 @@ def test_sigterm__ends_a_waiting_learner() -> None:
     world = paused_world(Fault(kind="terminate", learner="a", at_ns=50 * S))
     assert [learner.session.name for learner in world.sessions if learner.machine.over] == ["a"]
     world.run_plan()
+
+
+def pause_for_a_new_recipe(seed: int, up_bytes_per_s: float = 1e9) -> World:
+    learners = equal(3, up_bytes_per_s=up_bytes_per_s)
+    world = World(seed=seed, learners=learners, fragments=4, fragment_values=150_000, steps=4800)
+    world.run_until(lambda: any(each.machine.ledger.steps >= 100 + seed for each in world.sessions), limit_s=100)
+    world.syncer.pause(restarts_sites=True)
+    return world
+
+
+@pytest.mark.parametrize("up_bytes_per_s", [1e9, 250_000])
+@pytest.mark.parametrize("seed", range(0, 24, 7))
+def test_pause_for_a_new_recipe__merges_and_saves_all_work(seed: int, up_bytes_per_s: float) -> None:
+    world = pause_for_a_new_recipe(seed, up_bytes_per_s)
+    world.run_until(lambda: not world.syncer.alive, limit_s=60)
+    ends = world.records(SessionEndLine)
+    assert [(end.reason.code, sum(end.lost)) for end in ends] == [(ReasonCode.NEW_RECIPE, 0)] * 3
+    trained = sum(learner.machine.ledger.tokens for learner in world.sessions)
+    assert world.syncer.snapshot().committed.ancestors()[-1].tokens == trained
+
+
+def test_pause_for_a_new_recipe__admits_nobody__and_outlasts_no_dead_site() -> None:
+    world = pause_for_a_new_recipe(1)
+    world.crash(world.sessions[0].session.name)
+    late = world.join(LearnerSpec(name="late"))
+    world.run_until(lambda: not world.syncer.alive, limit_s=60)
+    assert set(late.refusals) == {RefusalKind.PAUSED}
+    assert [sum(end.lost) for end in world.records(SessionEndLine)] == [0, 0]
 
 
 def test_learners__wait_until_the_next_syncer_has_loaded_the_model() -> None:

@@ -90,8 +90,9 @@ class NewPlan:
             self._reopen(change)
             return
         review = Review(secrets.token_hex(8), change.present.options_with(self.given))
+        before = self._known_sites()  # The pause restarts sites, and may take so long that their refusals look old.
         with exiting_on_signals(), self._reviewing(review):
-            self._commit_after(review)
+            self._commit_after(review, before)
 
     def _reopen(self, change: PlanChange) -> None:
         """Change the plan of a finished run, which has no sites to ask."""
@@ -108,8 +109,8 @@ class NewPlan:
             "if the configs have other edits, start the syncer and the sites, and repeat this command without options"
         )
 
-    def _commit_after(self, review: Review) -> None:
-        answers = self._ask_sites(review)
+    def _commit_after(self, review: Review, before: KnownSites) -> None:
+        answers = self._ask_sites(review, before)
         change = self._change()
         plan = self._choose(change, answers)
         self._confirm(change, plan)
@@ -213,13 +214,13 @@ class NewPlan:
 
     # ------------------------------------------------------------ the sites
 
-    def _ask_sites(self, review: Review) -> Answers:
+    def _ask_sites(self, review: Review, before: KnownSites) -> Answers:
         """Pause the run, restart its sites, and return their answers once all have come or the time is up."""
-        retrying = self._known_sites().retrying  # The pause may take so long that their refusals look old.
         has_syncer = has_any_syncer(self.run.location)
         idle_run = self._paused_run(review)
         known = self._known_sites()
-        known = known._replace(retrying=known.retrying | (retrying - known.training))
+        training = known.training | (before.training & known.retrying)
+        known = known._replace(training=training, retrying=(known.retrying | before.retrying) - training)
         if not has_syncer or not self.wait_s:
             return Answers(known, {})
         with _explaining_failed_write():

@@ -162,7 +162,7 @@ class SyncerService:
         term = self._watch.term
         if not term.released:
             self._console.announce(f"syncer {term.number} on {term.host} is gone; this one takes over")
-        callbacks = TermCallbacks(on_ready=self._on_ready, on_signal=self._on_signal)
+        callbacks = TermCallbacks(on_ready=self._on_ready, on_signal=self._on_signal, on_review=self._on_review)
         is_over = False
         try:
             is_over = serve_term(self._options, self._run_id, previous_term, callbacks)
@@ -182,6 +182,10 @@ class SyncerService:
         if self._was_paused:
             self._answer_until_s = time.monotonic() + RETURN_S
         self._was_paused = False
+
+    def _on_review(self, name: str) -> None:
+        """Record when the sites began to restart, so that the reception does not restart them again."""
+        self._reviews_seen_ns.setdefault(name, time.monotonic_ns())
 
     def _on_signal(self, exit_status: int) -> None:
         self._exit_status = exit_status

@@ -74,6 +74,8 @@ class TermCallbacks(NamedTuple):
     """Called once learners can join."""
     on_signal: Callable[[int], None]
     """Called with the exit status that a signal asks for."""
+    on_review: Callable[[str], None] = lambda name: None
+    """Called with the name of a review of the plan, before the sites restart for it."""
 
 
 def serve_term(options: SyncerCommand, run_id: str, previous_term: int | None, callbacks: TermCallbacks) -> bool:
@@ -160,6 +162,7 @@ def syncer_options_of(
         machines=machines_of(options, options.run),
         bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),
         on_signal=callbacks.on_signal,
+        on_review=callbacks.on_review,
         on_listening=on_listening,
         on_record=reporter.on_record,
         on_store_problem=reporter.on_store_problem,

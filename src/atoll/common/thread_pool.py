@@ -54,6 +54,22 @@ class BackgroundQueue:
             job()
 
 
+class SerialWorker:
+    """Runs jobs one after another, in a thread that ends with this object."""
+
+    def __init__(self, name: str) -> None:
+        self._thread = ThreadPoolExecutor(1, name)
+
+    def submit(self, work: Callable[..., Result], *args: object) -> Future[Result]:
+        """Queue a job. In an exit hook, Python has already ended the thread, so the job runs at once."""
+        try:
+            return self._thread.submit(work, *args)
+        except RuntimeError:
+            future = Future[Result]()
+            resolve(future, partial(work, *args))
+            return future
+
+
 class ThreadPool:
     """A fixed number of threads. Results keep the order of their items, so the thread count never changes a merge."""
 

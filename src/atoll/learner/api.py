@@ -5,11 +5,12 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import logging
 import math
 import os
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from types import TracebackType
 from typing import Any, Self
@@ -19,6 +20,7 @@ from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, 
 from atoll.learner.arguments import NO_ARGUMENTS, JoinArguments
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.plain import check_no_early_reader
+from atoll.learner.departure import EXIT_WAIT_S, LEAVE_WAIT_S, Departure
 from atoll.learner.driver import Rank
 from atoll.learner.endings import (
     SESSION_ERRORS,
@@ -41,6 +43,7 @@ from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
 from atoll.protocol.messages import Report
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 
+_log = logging.getLogger("atoll")
 SEED_MAX = 2**31
 ROUNDING = 1e-6
 """Tolerance in steps, for a progress that is a whole number of them."""
@@ -64,8 +67,8 @@ class BaseLearner:
         arguments: The arguments with which it has joined.
     """
 
-    _holds_model = True
-    """Whether the backend can read the model between two steps."""
+    _is_still_trained: Callable[[], bool] | None = None
+    """Returns whether the model is as the last step has left it. None before that, or if the backend cannot tell."""
 
     def __init__(self, backend: ModelBackend, rank: Rank, arguments: JoinArguments = NO_ARGUMENTS) -> None:
         self.name = rank.status.session.name
@@ -87,6 +90,7 @@ class BaseLearner:
         self._checkpoint_step = max(arguments.resumed_step, rank.status.checkpoint_step)
         self._has_read_accumulation = False
         self._values = StepValues(backend.scalar)
+        self._model_backend = backend
         self._pid = os.getpid()
         self._policy = HyperparameterPolicy(rank.settings, rank.plan, lambda: rank.status)
         self._end_reason: str | None = None
@@ -238,6 +242,7 @@ class BaseLearner:
             finally:
                 rank.timers.end()
         if end is None:
+            self._is_still_trained = self._mark_trained()
             return True
         self._finish(end)
         return False
@@ -250,26 +255,19 @@ class BaseLearner:
         except Exception as error:
             self._error = error
             if isinstance(error, NewPlanError) and self._is_open:
-                self._fail(error)  # This also sets the status with which the script exits.
+                self._restart(error)
             raise
 
     def hand_over(self) -> None:
         """Upload the unmerged work and leave, so that the run waits for the next job. Does nothing after the end."""
-        if not self._is_open:
-            return
-        self._detach()
-        try:
-            end = self._rank.hand_over()
-        except BaseException as error:
-            self._fail(error)
-            raise
-        self._finish(end)
+        if self._is_open:
+            self._depart(Ending.PLANNED, Reason(ReasonCode.JOB_ENDED))
 
     def close(self, error: BaseException | None = None) -> None:
-        """Stop training before the run is over; does nothing afterward. Unmerged work is lost.
+        """Stop training before the run is over; does nothing afterward. Call this on all ranks.
 
-        Without an error, this is early stopping: the run ends once all its learners have stopped. If a script exits
-        without this call, the run waits for it.
+        Without an error, this is early stopping: it uploads the unmerged work, and the run ends once all its learners
+        have stopped. If a script exits without this call, the run waits for it.
 
         Args:
             error: The exception that ended the training loop. Default: the one that is being handled, if any. After an
@@ -282,9 +280,9 @@ class BaseLearner:
         if failure is not None:
             self._close_after_error(failure)
         elif is_clean_exit(error):
-            self._end_job()
-        else:
-            self._stop_early()
+            self._depart_or_leave(Ending.PLANNED, Reason(ReasonCode.JOB_ENDED))
+        else:  # A launcher confirms the stop once the script has succeeded.
+            self._depart_or_leave(Ending.STOPPED, reason_of_stop(is_certain=self.steps > 0 and not has_launcher()))
 
     def __enter__(self) -> Self:
         return self
@@ -383,8 +381,7 @@ class BaseLearner:
     def _close_at_exit(self) -> None:
         """End a learner that its script has not closed. The run waits for it.
 
-        An exit hook sees neither the exit status nor caught exceptions. It uploads nothing, because the script may have
-        failed, or changed the model since its last step.
+        An exit hook sees neither the exit status nor caught exceptions. Steps before a failure are work too.
         """
         if not self._is_open:
             return
@@ -392,7 +389,8 @@ class BaseLearner:
         if error is not None:
             self._close_after_error(error)
         else:
-            self._leave_without_upload(Ending.UNCLOSED)
+            with contextlib.suppress(AtollError):  # An exit hook cannot raise, and the launcher has the error.
+                self._depart_or_leave(Ending.UNCLOSED, Reason(ReasonCode.JOB_ENDED), EXIT_WAIT_S)
 
     def _close_after_error(self, error: BaseException) -> None:
         if isinstance(error, Exception) and not isinstance(error, AtollError):
@@ -400,37 +398,49 @@ class BaseLearner:
         report_end(ending_of_error(error), error)
         self._release(type(error).__name__, reason_of_error(error))
 
-    def _end_job(self) -> None:
-        """Leave so that the run waits for the next job."""
-        # Nothing is uploaded after SIGTERM, because the script's handler may have exited in the middle of a step.
-        if self._holds_model and self._rank.termination.deadline_ns is None:
-            self.hand_over()
-        else:
-            self._leave_without_upload(Ending.PLANNED)
+    def _restart(self, error: NewPlanError) -> None:
+        """Upload the unmerged work, and prepare the exit after which the launcher restarts the script."""
+        report_error(Ending.NEW_PLAN, error)
+        self._depart_or_leave(Ending.NEW_PLAN, Reason(ReasonCode.NEW_RECIPE), EXIT_WAIT_S)
 
-    def _leave_without_upload(self, ending: Ending) -> None:
+    def _depart_or_leave(self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S) -> None:
+        """Like `_depart`, for the ends that need no other rank. If the upload fails, the learner still leaves."""
         if self._rank.termination.deadline_ns is not None:
-            report_end(Ending.PREEMPTED)
-            self._release("closed", Reason(ReasonCode.INTERRUPTED))
-        else:
-            report_end(ending)
-            self._release("closed", Reason(ReasonCode.JOB_ENDED))
+            ending = Ending.PREEMPTED
+            reason = Reason(ReasonCode.INTERRUPTED)
+            ranks_wait_s = min(ranks_wait_s, EXIT_WAIT_S)
+        self._depart(ending, reason, ranks_wait_s, may_fail=True)
 
-    def _stop_early(self) -> None:
-        """Leave the run without an error, as in early stopping.
+    def _depart(
+        self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S, *, may_fail: bool = False
+    ) -> None:
+        """Upload what training has produced, and leave. Every end of a script without an error comes here (R41)."""
+        self._detach()
+        end = End(ok=True, reason="closed", kind=EndKind.LEFT)
+        try:
+            if self.steps or not may_fail:
+                is_trained = self._is_still_trained
+                has_trained_weights = ending is Ending.PLANNED if is_trained is None else is_trained()
+                end = self._rank.hand_over(Departure(reason, has_trained_weights, ranks_wait_s))
+        except BaseException as error:
+            if not may_fail or not isinstance(error, Exception):
+                self._fail(error)
+                raise
+            _log.warning(
+                "learner %s leaves at %.0f%% of the run without its upload: %s", self.name, 100 * self.progress, error
+            )
+        if end.kind is not EndKind.LEFT:
+            self._finish(end)
+            return
+        report_event(Ended(ending, session=self._rank.status.session if ending is Ending.STOPPED else None))
+        self._release(end.reason, reason)
 
-        If there is a launcher, the stop is provisional, and the launcher confirms it once the script has succeeded.
-        """
-        if self._rank.termination.deadline_ns is None:
-            report_event(Ended(Ending.STOPPED, session=self._rank.status.session))
-        else:
-            report_end(Ending.PREEMPTED)
-        is_certain = self.steps > 0 and not has_launcher()
-        self._release("closed", reason_of_stop(is_certain=is_certain))
+    def _mark_trained(self) -> Callable[[], bool] | None:
+        return self._model_backend.mark_trained()
 
     def _finish(self, end: End) -> None:
         """Close the learner after its session has ended, and raise the error of a bad end."""
-        error = SESSION_ERRORS[end.kind](end.reason) if end.kind in SESSION_ERRORS else None
+        error = None if end.ok else SESSION_ERRORS[end.kind](end.reason)
         ending = ending_of_session(end)
         if ending is Ending.RUN_OVER:  # A faster site may have left higher numbers in a shared folder.
             self._checkpoint_step = max(self._checkpoint_step, self._rank.status.checkpoint_step + 1)

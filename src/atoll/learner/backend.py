@@ -44,6 +44,13 @@ class ModelBackend(Protocol):
         """Convert a loss, metric or token count to a number or a `DeviceScalar`. Return other objects unchanged."""
         return value
 
+    def mark_trained(self) -> Callable[[], bool] | None:
+        """Return a function that tells later whether the model still has its present values. Called after each step.
+
+        A script may load other weights before it ends. Without this function, only a planned exit uploads its work.
+        """
+        return None
+
     def describe(self) -> str:
         """Return the device, the copy path and the extra device memory, for the log."""
         return "cpu, plain copies"

@@ -20,6 +20,7 @@ from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.rank_data import RankData
 from atoll.learner.data.reader_watch import ReaderWatch
 from atoll.learner.data.site_data import LeaderData, setup_of
+from atoll.learner.departure import PLANNED_EXIT, Departure
 from atoll.learner.machine.events import (
     CaptureSeed,
     DataChecked,
@@ -61,7 +62,10 @@ SKIPS_PER_REPORT = 32
 SKIPS_MAX = 256
 """Skipped steps in a row that end the learner. They use up shared data, and a loss scale of 0 never recovers."""
 RECONNECT_WAIT_S = 60.0
-"""Seconds that a planned exit waits for a syncer that is offline. A restart or a takeover takes less."""
+"""Most seconds that a planned exit waits for a syncer that is offline. A restart or a takeover takes less."""
+WEIGHTS_GONE = (
+    "the model no longer holds the weights of its last step; end the learner before you load, average or free them"
+)
 NEAR_THE_END = 0.8
 FINISH_WAIT_S = 2.0
 """Seconds that a planned exit waits for the run to finish, if the progress has reached NEAR_THE_END.
@@ -116,7 +120,7 @@ class Rank(Protocol):
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         """Handle an optimizer step. Returns why the learner has ended, if it has."""
 
-    def hand_over(self) -> End:
+    def hand_over(self, departure: Departure = PLANNED_EXIT) -> End:
         """End the session between two steps, and wait until its unmerged work is uploaded. All ranks call this."""
 
     def close(self, reason: Reason) -> AgentCost | None:
@@ -301,17 +305,25 @@ class Driver:
         """Return the tokens of a step. A recipe also counts padding and masked tokens, which scripts may leave out."""
         return self.batch.tokens if self.batch is not None and self.counts_batch else reported_tokens
 
-    def hand_over(self) -> End:
+    def hand_over(self, departure: Departure = PLANNED_EXIT) -> End:
         with self.boundary():
             self._between_steps.stop()
             self._reader_watch.stop()
-        self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)
-        self._handle_messages_while(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
+        if not departure.has_trained_weights:
+            self._leave(departure.reason, WEIGHTS_GONE)
+            return End(ok=True, reason=str(departure.reason), kind=EndKind.LEFT)
+        self.client.hurry_restart()
+        self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._machine.may_reconnect_soon(self.now_ns()))
+        self._handle_messages_while(FINISH_WAIT_S, self._may_finish_soon)
         deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS
-        self._core.handle(ShutdownRequested(deadline_ns, is_planned=True))
+        is_yielding = self._is_borrowed and self.termination.deadline_ns is not None
+        self._core.handle(ShutdownRequested(deadline_ns, is_yielding, departure.reason))
         self._wait(math.inf)
         assert self._machine.ended is not None
-        return self._save_last_work(self._machine.ended)
+        return self._save_last_work(self._machine.ended, departure.reason.code)
+
+    def _may_finish_soon(self) -> bool:
+        return self._machine.state is LearnerState.TRAINING and self._machine.progress >= NEAR_THE_END
 
     def _handle_messages_while(self, limit_s: float, is_worth_waiting: Callable[[], bool]) -> None:
         """Handle the syncer's messages for up to `limit_s`, unless SIGTERM has left no time for that."""
@@ -320,7 +332,7 @@ class Driver:
         while is_worth_waiting() and time.monotonic() < until_s and self.termination.deadline_ns is None:
             self._handle_agent_events(self.client.wait(WAKE_S))
 
-    def _save_last_work(self, end: End) -> End:
+    def _save_last_work(self, end: End, reason: ReasonCode = ReasonCode.INTERRUPTED) -> End:
         """Wait for the agent's last upload, or save the model on this machine if the run may be lost.
 
         Returns `end`. If the syncer is lost, the result also has the instructions for continuing from the saved model.
@@ -330,24 +342,31 @@ class Driver:
             if rescue_text is not None:
                 report_line(rescue_text, is_local=True)
                 return replace(end, rescue=rescue_text)
-        elif end.kind is EndKind.TERMINATED:
-            if not self._is_borrowed:
-                self._rescue_and_log()
-            self._wait_for_upload(self.termination.left_s or 0.0)
-        elif end.kind is EndKind.LEFT:
-            self._rescue_and_log(script_ended=True)
-            if not self._user_log.connection.is_offline:
-                _log.warning("the job ends at %.0f%% of the run; uploading its last work", 100 * self._machine.progress)
-            self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
-        elif end.kind is EndKind.NEW_SHARE:
-            self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
+        elif end.kind in (EndKind.TERMINATED, EndKind.LEFT, EndKind.OUTDATED):
+            is_yielding = self._is_borrowed and self.termination.deadline_ns is not None
+            if end.kind is not EndKind.OUTDATED and not is_yielding:
+                self._rescue_and_log(script_ended=end.kind is EndKind.LEFT)
+            unsent = self._machine.unsent_work
+            if unsent is not None:
+                warn_of_leaving(self._name, self._sizes, unsent, self._machine.progress, reason)
+                return end
+            if end.kind is EndKind.LEFT:
+                self._log_leaving("uploading its last work")
+            self._wait_for_upload()
         return end
 
-    def _wait_for_upload(self, limit_s: float) -> None:
+    def _wait_for_upload(self) -> None:
         """Wait for the agent's last upload. The other ranks wait too, because their exit may kill the whole job."""
+        left_s = self.termination.left_s
+        limit_s = LAST_UPLOAD_NS / 1e9 if left_s is None else left_s
         if self._user_log.connection.store_fails:  # No merge will come.
             limit_s = min(limit_s, SHUTDOWN_TIMEOUT_S)
         self.client.wait_for_end(limit_s)
+        if self.client.cost is None:
+            self._log_leaving("its last upload did not end, so see `atoll status` for lost work")
+
+    def _log_leaving(self, text: str) -> None:
+        _log.warning("learner %s leaves at %.0f%% of the run; %s", self._name, 100 * self._machine.progress, text)
 
     def close(self, reason: Reason) -> AgentCost | None:
         self._between_steps.stop()
@@ -368,11 +387,11 @@ class Driver:
         self.termination.close()
         return self.client.cost
 
-    def _leave(self, reason: Reason) -> None:
+    def _leave(self, reason: Reason, cause: str = "") -> None:
         """End a session that is still running, without uploading its unmerged work."""
         if self.termination.deadline_ns is not None:
             reason = Reason(ReasonCode.YIELDED if self._is_borrowed else ReasonCode.INTERRUPTED)
-        warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code)
+        warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code, cause)
         with contextlib.suppress(RunError):
             self._core.handle(Interrupted(reason))
         script_ended = reason.code in (ReasonCode.LEFT, ReasonCode.STOPPING, ReasonCode.JOB_ENDED)
@@ -529,6 +548,7 @@ class Driver:
     def _check_termination(self) -> None:
         """Pass SIGTERM on to the machine."""
         if self.termination.deadline_ns is not None:
+            self.client.hurry_restart()
             self._core.handle(ShutdownRequested(self.termination.deadline_ns, yielding=self._is_borrowed))
 
     def _check_joining(self, *, timed_out: bool) -> None:

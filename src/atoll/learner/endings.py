@@ -37,7 +37,6 @@ SESSION_ENDINGS = {
     EndKind.LOCKED_OUT: Ending.REFUSED,
     EndKind.REFUSED: Ending.REFUSED,
     EndKind.OUTDATED: Ending.NEW_PLAN,
-    EndKind.NEW_SHARE: Ending.NEW_PLAN,
     EndKind.SYNCER_LOST: Ending.SYNCER_ABSENT,
 }
 SESSION_ERRORS = {
@@ -45,10 +44,9 @@ SESSION_ERRORS = {
     EndKind.LOCKED_OUT: errors.EvictedError,
     EndKind.REFUSED: errors.DataKindError,
     EndKind.OUTDATED: errors.NewPlanError,
-    EndKind.NEW_SHARE: errors.NewPlanError,
     EndKind.SYNCER_LOST: errors.SyncerLostError,
 }
-"""The error that `step` raises for each way in which a session ends, if any."""
+"""The error that `step` raises for each way in which a session fails."""
 LOST_PEER = re.compile(r"gloo.*Connection (closed|reset) by peer|ncclRemoteError")
 """Matches the error of a collective whose peer has died. It has no type of its own."""
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from atoll.errors import ConfigError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.plain import SoloData
+from atoll.learner.departure import PLANNED_EXIT, Departure
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.machine.events import End, EndKind
 from atoll.learner.process.signals import DeferredInterrupt, Termination
@@ -102,7 +103,7 @@ class SoloRank:
         """Return the end of training once the script has reached its length."""
         return FINISHED if self.status.progress == 1 else None
 
-    def hand_over(self) -> End:
+    def hand_over(self, departure: Departure = PLANNED_EXIT) -> End:
         return End(ok=True, reason="the script has left", kind=EndKind.LEFT)
 
     def close(self, reason: Reason) -> None:

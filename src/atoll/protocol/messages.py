@@ -495,6 +495,9 @@ class Refuse:
 
 
 RUN_OVER = Refuse(RefusalKind.FINISHED, "the run is over")
+RESTART_FOR_PLAN = Refuse(
+    RefusalKind.NEW_PLAN, "the run's owner is changing its plan; restart this site with the edited config"
+)
 RUN_PAUSED = Refuse(RefusalKind.PAUSED, "the run is paused by its owner")
 
 
@@ -624,6 +627,8 @@ class AdviceKind(StrEnum):
 
     WARNING = "warning"
     PAUSED = "paused"
+    RESTART = "restart"
+    """The learner uploads its work at its next step boundary, and raises `NewPlanError` with the advice's text."""
     STORE_FAILS = "store_fails"
     STORE_WORKS = "store_works"
 

@@ -167,10 +167,12 @@ GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
 ORDERED_ENDS = GOOD_ENDS | {ReasonCode.NEW_RECIPE, ReasonCode.ROLLED_BACK}
 """Ends of a session that the run's length or its owner has caused."""
-HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED, ReasonCode.NEW_SHARE})
-"""Reasons for leaving after which the agent may still upload the learner's last work."""
-PLANNED_ENDS = HANDOVERS | {ReasonCode.LEFT}
+PLANNED_ENDS = frozenset(
+    {ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED, ReasonCode.NEW_SHARE, ReasonCode.LEFT}
+)
 """Early ends of a session that somebody has intended."""
+HANDOVERS = PLANNED_ENDS | {ReasonCode.STOPPING, ReasonCode.NEW_RECIPE}
+"""Reasons for leaving after which the agent may still upload the learner's last work."""
 
 
 class OutcomeKind(StrEnum):

@@ -137,7 +137,7 @@ class SyncerServer:
         self.lifetime = Lifetime()
         self._runner = MachineRunner(self.lifetime, self._perform)
         self._run = LedRun(options, self._bootstrap, self._runner)
-        self._pauses = Pauses(self._begin_pause, options.on_signal)
+        self._pauses = Pauses(self._begin_pause, options.on_signal, options.on_review)
         self._callbacks = SafeCallbacks()
         self._log_once = LogOnce(self._notice)
         self._throttled_log = ThrottledLog(self._show)
@@ -538,7 +538,7 @@ class SyncerServer:
             self.lifetime.fail(RunError(f"{gone_text(self._options.run_dir)}, and it was stopped"))
         else:
             self._notice(f"the run pauses after the merges in progress ({cause}); Ctrl-C exits at once")
-            self._runner.dispatch(PauseRequested(holds_sites=self._pauses.is_requested))
+            self._runner.dispatch(PauseRequested(self._pauses.is_requested, self._pauses.restarts_sites))
             is_in_bucket = not isinstance(self._options.run_dir, Path)
             if is_in_bucket:
                 self.lifetime.spawn(self._exit_if_store_fails())

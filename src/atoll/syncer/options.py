@@ -93,6 +93,8 @@ class SyncerOptions:
     """SIGINT, SIGTERM and SIGHUP pause the run; a second one ends the process at once. Needs the main thread."""
     on_signal: Callable[[int], None] = lambda exit_status: None
     """Called with the exit status that such a signal asks for, even if the term then ends for another reason."""
+    on_review: Callable[[str], None] = lambda name: None
+    """Called with the name of a review of the plan, before the sites restart for it."""
     on_listening: Callable[[Listening], None] | None = None
     """Called once the ports are open."""
     on_record: Callable[[Record], None] | None = None

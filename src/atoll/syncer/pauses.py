@@ -11,6 +11,7 @@ from atoll.common.bucket import Location
 from atoll.common.stdio import SIGNAL_STATUS, EndRequests, ending_signals
 from atoll.protocol.validation import one_line
 from atoll.storage.directory import operator_requests
+from atoll.storage.directory.plan_review import Review, read_review
 from atoll.syncer.lifetime import Interlude, Lifetime, TermEnd
 from atoll.syncer.machine.events import SettingsRequested, StopRequested
 from atoll.syncer.machine_runner import MachineRunner
@@ -23,9 +24,13 @@ class Pauses:
     Args:
         begin_pause: Called with the cause, in words.
         on_signal: Called with the exit status that a signal asks for.
+        on_review: Called with the name of the review for which the sites restart.
     """
 
-    def __init__(self, begin_pause: Callable[[str], None], on_signal: Callable[[int], None]) -> None:
+    def __init__(
+        self, begin_pause: Callable[[str], None], on_signal: Callable[[int], None], on_review: Callable[[str], None]
+    ) -> None:
+        self._report_review = on_review
         self._begin_pause = begin_pause
         self._report_signal = on_signal
         self._signals = EndRequests()
@@ -33,19 +38,24 @@ class Pauses:
         """How the term will end; None until a pause has begun."""
         self.is_requested = False
         """Whether `atoll pause` holds the run. Sites then wait; after a signal, they train on."""
+        self.restarts_sites = False
+        """Whether the pause is for a new recipe, and no signal has cut it short."""
 
     def handle_signals(self) -> None:
         """Pause at the first ending signal, and exit at once at the second."""
         for number in ending_signals():
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
 
-    def request(self) -> None:
-        """Pause because an operator has asked for it."""
+    def request(self, review: Review | None) -> None:
+        """Pause because an operator has asked for it, or has opened this review of the plan."""
         if self.is_requested:
             return
         self.is_requested = True
         if self.exit_status is None:
             self.exit_status = Interlude.PAUSED
+        if review is not None:
+            self.restarts_sites = True
+            self._report_review(review.name)
         self._begin_pause("its owner has asked for it")
 
     def _on_signal(self, number: int) -> None:
@@ -57,6 +67,7 @@ class Pauses:
         if count > 1:
             os._exit(SIGNAL_STATUS + number)
         self.exit_status = SIGNAL_STATUS + number
+        self.restarts_sites = False
         self._report_signal(self.exit_status)
         self._begin_pause("this syncer was asked to exit")
 
@@ -84,7 +95,7 @@ class RequestFile:
         """Handle the pending request, if any. It is removed only once its answer is stored, so no crash loses it."""
         with suppress(OSError):  # The tape's writer reports a store that fails.
             if await asyncio.to_thread(operator_requests.is_paused, self._run_dir):
-                self._pauses.request()
+                self._pauses.request(await asyncio.to_thread(read_review, self._run_dir))
         request = await asyncio.to_thread(operator_requests.pending_request, self._run_dir)
         if request is None or self._pauses.exit_status is not None:  # A pausing machine may ignore it.
             return

@@ -16,14 +16,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.common.script_events import EVENTS_FILE
+from atoll.common.state_machine import Wake
 from atoll.errors import ConfigError
-from atoll.learner.machine.events import Capture, Captured, Divert, End, ShutdownRequested, UpdateApplied
+from atoll.learner.machine.events import (
+    AgentRestarted,
+    Capture,
+    Captured,
+    Divert,
+    End,
+    ShutdownRequested,
+    UpdateApplied,
+)
 from atoll.learner.machine.shutdown import StopCost
 from atoll.learner.notes import forget_notes
 from atoll.learner.process.learner_log import LearnerLog
 from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S, Termination
 from atoll.protocol.agent_messages import Handover, StreamLost, UploadDone
-from atoll.protocol.messages import Finishing, Leave
+from atoll.protocol.messages import Advice, AdviceKind, Finishing, Leave, Merged, Welcome
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.bits import PLAIN
 from tests.support.learner_bench import LearnerBench, S, captures, only
@@ -70,6 +79,46 @@ def test_sigterm__without_a_syncer__only_an_agent_that_lives_on_gets_the_work(yi
     actions = hand.step()
     assert only(actions, End)
     assert bool(only(actions, Handover)) == yielding
+
+
+@pytest.mark.parametrize("yielding", [False, True])
+@pytest.mark.parametrize("outcome", ["connects", "finds no syncer", "stays silent"])
+def test_sigterm__after_the_agents_death__waits_for_the_next_agent(outcome: str, yielding: bool) -> None:
+    hand = LearnerBench()
+    hand.feed(StreamLost("the agent process ended", of_agent=True))
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding))
+    assert not only(hand.step() + hand.feed(AgentRestarted()), End)
+    if outcome == "connects":
+        actions = hand.receive(Welcome(7, 1, True, (), 0, 0, "running", (Merged(), Merged())))
+    elif outcome == "finds no syncer":
+        actions = hand.feed(StreamLost("gone"))
+    else:
+        hand.now_ns += 7 * S
+        actions = hand.feed(Wake())
+    assert only(actions, End)
+    is_uploaded = outcome == "connects" or yielding
+    assert bool(only(actions, Handover)) == is_uploaded == (hand.core.unsent_work is None)
+
+
+def test_restart__uploads_at_the_next_boundary__and_ends_as_outdated() -> None:
+    hand = LearnerBench()
+    assert hand.receive(Advice("restart this site", AdviceKind.RESTART)) == []
+    assert hand.core.waiting is None, "the step in progress must still be counted"
+    *_, handover, end = hand.step()
+    assert [each.c_tokens for each in handover.captures] == [100, 100]
+    assert handover.leave.reason.code is ReasonCode.NEW_RECIPE
+    assert end == End(False, "restart this site", "outdated")
+
+
+def test_sigterm__during_a_planned_end__only_shortens_its_time() -> None:
+    hand = LearnerBench()
+    hand.step()
+    hand.feed(StreamLost("the agent process ended", of_agent=True))
+    hand.feed(ShutdownRequested(hand.now_ns + 900 * S, script_reason=Reason(ReasonCode.LEFT)))
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
+    *_, handover, end = hand.receive(Welcome(7, 1, True, (), 0, 0, "running", (Merged(), Merged())))
+    assert (handover.leave.reason.code, end.kind) == (ReasonCode.LEFT, "left")
+    assert handover.deadline_ns < hand.now_ns + 8 * S
 
 
 def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> None:

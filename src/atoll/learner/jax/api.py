@@ -14,10 +14,12 @@ import jax
 import numpy as np
 from safetensors import SafetensorError
 
+from atoll.common.script_events import Ending
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.api import BaseLearner
 from atoll.learner.arguments import JoinArguments, loop_batch_of
 from atoll.learner.data.plain import SoloData
+from atoll.learner.departure import LEAVE_WAIT_S
 from atoll.learner.driver import Rank
 from atoll.learner.endings import report_failed_join
 from atoll.learner.jax.backend import JaxBackend
@@ -31,6 +33,7 @@ from atoll.learner.solo import SoloRank
 from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.protocol.config import length_of
 from atoll.protocol.messages import GroupValues, Report
+from atoll.protocol.reasons import Reason
 from atoll.protocol.ticket import is_off
 from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
@@ -42,8 +45,6 @@ PLAIN_PLATFORM = "cpu"
 
 class Learner(BaseLearner):
     """A JAX learner. As a context manager, it leaves the run at the end of the block."""
-
-    _holds_model = False
 
     def __init__(self, backend: JaxBackend, rank: Rank, arguments: JoinArguments) -> None:
         super().__init__(backend, rank, arguments)
@@ -179,12 +180,21 @@ class Learner(BaseLearner):
         Args:
             params: The parameters that the last `step` returned. All processes must call this.
         """
-        self._backend.donate = False  # The script may still save these arrays.
         self._backend.hold(params)
+        self._is_still_trained = lambda: True
         try:
             self.hand_over()
         finally:
-            self._backend.release()
+            self._backend.hold(None)
+
+    def _depart(
+        self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S, *, may_fail: bool = False
+    ) -> None:
+        self._backend.donate = False  # The script may still save these arrays.
+        try:
+            super()._depart(ending, reason, ranks_wait_s, may_fail=may_fail)
+        finally:
+            self._backend.hold(None)
 
 
 @report_failed_join()

@@ -6,6 +6,7 @@ and whether it is committed to its devices. Arrays are read and written shard by
 
 from __future__ import annotations
 
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -70,7 +71,7 @@ class JaxBackend(ModelBackend):
         self._places[name] = _LeafPlace(spec, position, axis, Region.whole(shape))
 
     def hold(self, params: Any) -> None:
-        """Use these parameters until `release`. They are flattened only if a fragment is copied."""
+        """Use these parameters until `release`."""
         self._params = params
         self._leaves = None
 
@@ -79,6 +80,27 @@ class JaxBackend(ModelBackend):
         params = self._params if self._leaves is None else self._structure.unflatten(self._leaves)
         self.hold(None)
         return params
+
+    def mark_trained(self) -> Callable[[], bool]:
+        """Remember the held arrays without pinning their memory. The result holds them again, if they still exist."""
+        leaves = self._leaves or jax.tree.leaves(self._params)
+        positions = {place.position for place in self._places.values()}
+        references = {
+            index: weakref.ref(leaf)
+            for index, leaf in enumerate(leaves)
+            if index in positions and isinstance(leaf, jax.Array)
+        }
+        leaf_count = len(leaves)
+
+        def hold_again() -> bool:
+            arrays = {index: reference() for index, reference in references.items()}
+            if len(arrays) < len(positions) or any(array is None or array.is_deleted() for array in arrays.values()):
+                return False
+            self.hold(None)
+            self._leaves = [arrays.get(index) for index in range(leaf_count)]
+            return True
+
+        return hold_again
 
     def check(self) -> None:
         """Raise ConfigError or LayoutError if the held parameters are not like those at `join`."""

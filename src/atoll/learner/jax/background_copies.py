@@ -5,10 +5,9 @@ The device only takes a snapshot, or adds an array. Threads do the rest of the a
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-
 import numpy as np
 
+from atoll.common.thread_pool import SerialWorker
 from atoll.learner.action_executor import PendingCopy
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.machine.events import ApplyMode, ApplyUpdate
@@ -23,8 +22,8 @@ class BackgroundCopies:
     def __init__(self, backend: JaxBackend, payload: str) -> None:
         self._backend = backend
         self._dtype = np.uint16 if payload == "bf16" else np.float32
-        self._capture_worker = ThreadPoolExecutor(1, "atoll-captures")
-        self._update_worker = ThreadPoolExecutor(1, "atoll-updates")
+        self._capture_worker = SerialWorker("atoll-captures")
+        self._update_worker = SerialWorker("atoll-updates")
         """Updates have their own thread, because a capture may wait a whole step for its snapshot."""
         backend.copies = "background"
 

@@ -77,6 +77,17 @@ class Interrupted:
 
 
 @dataclass(frozen=True, slots=True)
+class Restart:
+    """Why the syncer has asked the script to restart."""
+
+    code: ReasonCode
+    text: str
+
+
+NEW_SHARE = Restart(ReasonCode.NEW_SHARE, "sites have come or gone, so this one needs another share of the batch")
+
+
+@dataclass(frozen=True, slots=True)
 class ShutdownRequested:
     """The process will exit, as after SIGTERM. Hand the remaining work over to the agent at the next boundary."""
 
@@ -84,18 +95,17 @@ class ShutdownRequested:
     """Time at which the process is killed."""
     yielding: bool = False
     """The owner needs this borrowed machine, so the process exits without waiting for the upload."""
-    is_planned: bool = False
-    """The script itself ends its job. It makes no further step, so this is a boundary."""
-    takes_new_share: bool = False
-    """The syncer has asked for a restart."""
+    script_reason: Reason | None = None
+    """Set if the script itself leaves. It makes no further step, so this is a boundary."""
+    restart: Restart | None = None
 
     @property
     def reason(self) -> Reason:
         """The reason that the syncer records."""
-        if self.takes_new_share:
-            return Reason(ReasonCode.NEW_SHARE)
-        if self.is_planned:
-            return Reason(ReasonCode.JOB_ENDED)
+        if self.script_reason is not None:
+            return self.script_reason
+        if self.restart is not None:
+            return Reason(self.restart.code)
         return Reason(ReasonCode.YIELDED if self.yielding else ReasonCode.INTERRUPTED)
 
 
@@ -240,14 +250,12 @@ class EndKind(StrEnum):
     REFUSED = "refused"
     """The learner's kind of data, such as shared or private, does not match the run, or it repeats another's."""
     OUTDATED = "outdated"
-    """The run's recipe has changed since this process started."""
-    NEW_SHARE = "new share"
-    """The script must restart to take another share of the batch. Its work is uploaded first."""
+    """The run's recipe, or this site's share of it, has changed since this process started."""
     SYNCER_LOST = "syncer lost"
 
 
 FAILURES = frozenset({EndKind.EVICTED, EndKind.LOCKED_OUT, EndKind.REFUSED, EndKind.OUTDATED, EndKind.SYNCER_LOST})
-"""The kinds of ends that leave work unmerged, and raise an error in the script."""
+"""The kinds of ends that raise an error in the script."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from atoll.learner.machine.anchor_requests import AnchorRequests
 from atoll.learner.machine.capture import CapturePlanner
 from atoll.learner.machine.events import (
     FAILURES,
+    NEW_SHARE,
     AgentRestarted,
     Captured,
     CaptureSeed,
@@ -29,6 +30,7 @@ from atoll.learner.machine.events import (
     Interrupted,
     LearnerAction,
     LearnerEvent,
+    Restart,
     SendMessage,
     ShutdownRequested,
     Stepped,
@@ -164,6 +166,8 @@ class LearnerMachine:
         self.state = LEARNER.initial
         self.ended: End | None = None
         self.ledger = LearnerLedger.empty(len(layout.fragments))
+        self.unsent_work: LearnerLedger | None = self.ledger
+        """The token counts from before the session's end; None if the agent has taken over the unmerged work."""
         self.fragments = [
             LearnerFragment(fragment, {bits: wire_bytes(fragment, config.payload, bits) for bits in BITS}, ledger)
             for fragment, ledger in zip(layout.fragments, self.ledger.fragments, strict=True)
@@ -283,6 +287,11 @@ class LearnerMachine:
         gave_up = self.ended is not None and self.ended.kind is EndKind.SYNCER_LOST
         return gave_up or script_ended or self._offline.is_overdue(now_ns)
 
+    def may_reconnect_soon(self, now_ns: int) -> bool:
+        """Return whether the connection is lost, but for no longer than a restart of the agent or the syncer takes."""
+        offline = self._offline
+        return not (self.over or offline.connected or offline.is_paused or offline.is_overdue(now_ns))
+
     def agent_history(self) -> AgentHistory:
         """Return the state with which a new agent of this session starts. `AgentRestarted` sends it the rest."""
         versions = [fragment.newest_local_version for fragment in self.fragments]
@@ -314,6 +323,8 @@ class LearnerMachine:
             return []
         self._dispatch(event)
         self._offline.advance(self.ledger.steps, now_ns)
+        if self._clock.is_at_boundary and not self.over:
+            self._shutdown.begin_restart(now_ns)
         if self._clock.is_at_boundary and self.waiting is not None:
             self._advance_wait()
         self._clock.end_event(now_ns, is_waiting=self.waiting is not None)
@@ -358,12 +369,13 @@ class LearnerMachine:
     def _on_stream_lost(self, event: StreamLost) -> None:
         self._anchor_requests.clear()
         self._offline.disconnect(self._now_ns)
+        self._offline.awaits_agent = event.of_agent
         if event.refusal is not None:
             self._offline.record_refusal(event.refusal, self._now_ns)
 
     def _on_shutdown_requested(self, request: ShutdownRequested) -> None:
-        self._shutdown.request = request
-        if request.is_planned:
+        self._shutdown.receive(request)
+        if request.script_reason is not None:
             self._clock.reach_boundary()
 
     # ------------------------------------------------------------ messages of the syncer
@@ -390,6 +402,8 @@ class LearnerMachine:
                 self._final_round.receive(message)
             case Advice(kind=AdviceKind.PAUSED):
                 self._offline.pause()
+            case Advice(kind=AdviceKind.RESTART):
+                self._shutdown.restart = Restart(ReasonCode.NEW_RECIPE, message.text)
             case Advice() | Problems() | SeedProgress():
                 pass  # The driver logs these.
             case ShardsAt() | AnchorQuery() | Admitted() | DataGranted():
@@ -467,8 +481,8 @@ class LearnerMachine:
 
     def _restart_if_asked(self) -> None:
         """Begin to hand the work over if the syncer has asked for a restart, and can still receive it (R46)."""
-        if self.run_progress.must_restart and self._offline.connected and self._shutdown.request is None:
-            self._shutdown.request = ShutdownRequested(self._now_ns + LAST_UPLOAD_NS, takes_new_share=True)
+        if self.run_progress.must_restart and self._offline.connected and self._shutdown.restart is None:
+            self._shutdown.restart = NEW_SHARE
 
     def _on_step_skipped(self) -> None:
         """Let a learner that skips all its steps still shut down, and end with the run."""
@@ -666,6 +680,8 @@ class LearnerMachine:
 
     def _shut_down(self, request: ShutdownRequested) -> None:
         """Hand the unmerged work over to the agent, unless it cannot be merged anymore, and end."""
+        if self._waits_for_agent(request):
+            return
         if self._can_hand_over(request):
             is_captured = self._shutdown.advance(self._now_ns)
             if not is_captured:
@@ -673,12 +689,18 @@ class LearnerMachine:
             self._hand_over(request)
         else:
             self._leave(request.reason)
-        if request.takes_new_share:
-            self._end(EndKind.NEW_SHARE, "sites have come or gone, so this one needs another share of the batch")
-        elif request.is_planned:
+        if request.script_reason is not None:
             self._end(EndKind.LEFT, str(request.reason))
+        elif request.restart is not None:
+            self._end(EndKind.OUTDATED, request.restart.text)
         else:
             self._end(EndKind.TERMINATED, "terminated by SIGTERM")
+
+    def _waits_for_agent(self, request: ShutdownRequested) -> bool:
+        """Return whether the last work should wait for the agent that replaces a dead one."""
+        if not self._offline.awaits_agent or self._offline.is_paused or self.state is LearnerState.JOINING:
+            return False
+        return self._now_ns < request.deadline_ns - 2 * LAST_MESSAGE_NS and not self._offline.is_overdue(self._now_ns)
 
     def _can_hand_over(self, request: ShutdownRequested) -> bool:
         if self.state is not LearnerState.TRAINING or self._is_final_round_due():
@@ -694,11 +716,13 @@ class LearnerMachine:
             deadline_ns = request.deadline_ns - LAST_MESSAGE_NS
         leave = Leave(request.reason, self.ledger.counters(), Timings(), uploading=True)
         announced = tuple(unsettled.announce for unsettled in self._outgoing.unsettled)
+        self.unsent_work = None
         captures = tuple(self._shutdown.captures.values())
         self._actions.append(Handover(leave, announced, captures, self._outgoing.seq, deadline_ns))
 
     def _leave(self, reason: Reason) -> None:
         """Count all unmerged work as lost, and send `Leave` to the syncer."""
+        self.unsent_work = replace(self.ledger, fragments=[replace(ledger) for ledger in self.ledger.fragments])
         for ledger in self.ledger.fragments:
             ledger.lose_pending()
         self.ledger.check()

@@ -46,6 +46,8 @@ class OfflineProgress:
         self.passes = 0.0
         """This session's own passes over the data."""
         self.has_private_data = False
+        self.awaits_agent = False
+        """Whether the agent has died, and the next one has not yet reported on its connection."""
         self._pause = Pause.NONE
         self._refused_at_ns: int | None = None
 
@@ -110,6 +112,7 @@ class OfflineProgress:
         if self.is_paused:
             self._pause = Pause.ENDING
         self._refused_at_ns = None
+        self.awaits_agent = False
         self._lost_at_ns = None
         self._at_end_since_ns = None
 

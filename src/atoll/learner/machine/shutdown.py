@@ -1,10 +1,11 @@
-"""Copies the unmerged work of a learner that must exit (SIGTERM) to host memory, for its agent to upload (R41)."""
+"""Copies the unmerged work of a learner that must exit to host memory, for its agent to upload (R41)."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
-from atoll.learner.machine.events import ShutdownRequested
+from atoll.learner.machine.events import Restart, ShutdownRequested
 from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.protocol.config import LAST_UPLOAD_NS, RunConfig
@@ -45,10 +46,22 @@ class Shutdown:
         self._outgoing = outgoing
         self._rebases = config.apply == "rebase" and not config.locked
         self.request: ShutdownRequested | None = None
+        self.restart: Restart | None = None
         self.has_begun = False
         """Whether captures have begun. Updates are no longer applied, because the captures must stay valid."""
         self.captures: dict[int, Announce] = {}
         """The last capture of each fragment."""
+
+    def receive(self, request: ShutdownRequested) -> None:
+        """Record a request. SIGTERM only shortens the time of a script that is already leaving."""
+        if self.request is not None and self.request.script_reason is not None:
+            request = replace(request, script_reason=self.request.script_reason)
+        self.request = request
+
+    def begin_restart(self, now_ns: int) -> None:
+        """Turn a pending restart into a request. Call this at a step boundary."""
+        if self.request is None and self.restart is not None:
+            self.request = ShutdownRequested(now_ns + LAST_UPLOAD_NS, restart=self.restart)
 
     def advance(self, now_ns: int) -> bool:
         """Capture what can be captured now. Returns True when all work is in host memory."""

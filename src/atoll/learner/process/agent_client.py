@@ -223,6 +223,10 @@ class AgentClient:
             return f"was ended ({reason})"
         return f"was killed by signal {_signal_name(-code)}" if code < 0 else f"ended (status {code})"
 
+    def hurry_restart(self) -> None:
+        """Shorten the delay before the next agent, because the learner's last work waits for it."""
+        self._restart_at_s = min(self._restart_at_s, time.monotonic() + RESTART_FIRST_S)
+
     def _restart_if_due(self) -> list[Any]:
         """Start the next agent if it is due. Returns the event for the state machine, if there is one."""
         if self.pipe is not None or self._closing or self._get_state is None or time.monotonic() < self._restart_at_s:

@@ -79,8 +79,10 @@ class ConnectionLog:
         if advice.kind is AdviceKind.PAUSED:
             self._on_pause(RUN_PAUSED.message)
             return
+        if advice.kind is AdviceKind.RESTART:  # The learner's error has this text.
+            return
         _log.warning("%s", advice.text)
-        if advice.kind is not AdviceKind.WARNING:
+        if advice.kind in (AdviceKind.STORE_FAILS, AdviceKind.STORE_WORKS):
             self.store_fails = advice.kind is AdviceKind.STORE_FAILS
 
     def _on_pause(self, reason: str) -> None:
@@ -262,17 +264,15 @@ def pending_tokens(sizes: Sequence[int], ledger: LearnerLedger) -> float:
 
 
 def warn_of_leaving(
-    name: str, sizes: Sequence[int], ledger: LearnerLedger, progress: float, reason: ReasonCode
+    name: str, sizes: Sequence[int], ledger: LearnerLedger, progress: float, reason: ReasonCode, cause: str = ""
 ) -> None:
     """Warn about the work that is lost when a learner leaves before the run is over."""
     if not ledger.tokens or reason == ReasonCode.DIVERGED:  # Divergence raises an error of its own.
         return
     pending = pending_tokens(sizes, ledger)
-    remedy = ""
+    remedy = f"; {cause}" if cause else ""
     if reason is ReasonCode.LEFT:
-        remedy = "; to take part to the end, go over the data again until step() is False"
-    elif reason is ReasonCode.JOB_ENDED:
-        remedy = "; to upload them, end the job with learner.leave(); to end the run early, call learner.close()"
+        remedy += "; to take part to the end, go over the data again until step() is False"
     _log.warning(
         "learner %s leaves at %.0f%% of the run: of its %s tokens the last %s are not merged yet; complete uploads "
         "are still merged, the rest is lost%s",

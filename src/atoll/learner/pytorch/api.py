@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch import Tensor, nn
@@ -30,6 +30,7 @@ from atoll.learner.pytorch.optim.schedules import Schedules, torch_scheduler
 from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.learner.pytorch.optim.state_origin import StateOrigin, current_stage
 from atoll.learner.pytorch.optim.undone_state import UndoneState
+from atoll.learner.pytorch.trained_weights import TrainedWeights
 from atoll.protocol.config import check_between
 from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import ACCUMULATION_MAX
@@ -45,6 +46,7 @@ class Learner(TorchLearner):
         super().__init__(local, rank, arguments)
         self._local = local
         self._policy.may_raise_lr = local.traits.scales_lr and not arguments.options.keep_lr
+        self._trained_weights = TrainedWeights(local.backend.tensors, local.optimizers)
         self._lr_scale = 1.0
         self._stage = current_stage(self.settings, self.plan)
         self._config_values = ConfigValues(local.optimizers, self._stage)
@@ -269,7 +271,12 @@ class Learner(TorchLearner):
                 "each epoch never ran during training; pass epochs=N to atoll.join"
             )
 
+    def _mark_trained(self) -> Callable[[], bool]:
+        self._trained_weights.mark()
+        return self._trained_weights.are_in_model
+
     def _detach(self) -> None:
+        self._trained_weights.close()
         self._local.diagnostics.close()
         self._hyperparameters.close()
         self._undone.close()

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from typing import Any, Protocol
 
 import numpy as np
 
+from atoll.common.thread_pool import SerialWorker
 from atoll.errors import RunError
 from atoll.learner.action_executor import DONE, PendingCopy
 from atoll.learner.backend import ModelBackend
@@ -87,8 +88,8 @@ class BlockFragments(ModelFragments):
         super().__init__(backend, share.own, payload, self._own_buffers, fast)
         self._share = share
         self._memory = memory
-        self._worker = ThreadPoolExecutor(1, "atoll-blocks")
-        self._device_waiter = ThreadPoolExecutor(1, "atoll-device")
+        self._worker = SerialWorker("atoll-blocks")
+        self._device_waiter = SerialWorker("atoll-device")
         """Waits for the device's captures. That may take a whole step, in which updates must pass."""
 
     def revert(self, index: int) -> None:

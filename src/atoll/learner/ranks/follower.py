@@ -16,6 +16,7 @@ from atoll.errors import RunError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.reader_watch import ReaderWatch
 from atoll.learner.data.site_data import Answers, FollowerData, setup_of
+from atoll.learner.departure import PLANNED_EXIT, Departure
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.join import prepare_join
 from atoll.learner.machine.events import End
@@ -26,7 +27,6 @@ from atoll.learner.ranks.feed_links import connect_follower
 from atoll.learner.ranks.group import rank_ended
 from atoll.learner.ranks.messages import (
     IF_IT_HANGS,
-    LEAVE_WAIT_S,
     LEFT_ALONE,
     LONG_WAIT_S,
     Failed,
@@ -184,10 +184,10 @@ class FollowerRank:
             self._send(report)
             return self._follow_orders("ranks")
 
-    def hand_over(self) -> End:
+    def hand_over(self, departure: Departure = PLANNED_EXIT) -> End:
         with self._sharing_errors():
-            self._send(Leaving())
-            if not self._link.wait_readable(LEAVE_WAIT_S):
+            self._send(Leaving(departure.has_trained_weights))
+            if not self._link.wait_readable(departure.ranks_wait_s):
                 raise RunError(LEFT_ALONE)
             end = self._follow_orders("shutdown")
         assert end is not None

@@ -17,6 +17,7 @@ from atoll.learner.ranks.messages import (
     RESTART_RANKS,
     CaptureStored,
     Failed,
+    Leaving,
     MissingRanks,
     RankSocket,
     RankStep,
@@ -159,6 +160,8 @@ def combine(answers: Sequence[Any]) -> Any:
             return _combine_captures(answers)
         case UpdatesReady():
             return UpdatesReady(min(answer.count for answer in answers))
+        case Leaving():
+            return Leaving(all(answer.has_trained_weights for answer in answers))
         case StillWaiting():
             return StillWaiting(_shortest_timeout_s(answers))
         case _:

@@ -16,6 +16,7 @@ import numpy as np
 
 from atoll.errors import RunError
 from atoll.learner.arguments import JoinArguments
+from atoll.learner.departure import PLANNED_EXIT, Departure
 from atoll.learner.driver import BoundaryStatus, Driver
 from atoll.learner.join import PreparedJoin, prepare_join, start_driver
 from atoll.learner.machine.events import End
@@ -26,7 +27,6 @@ from atoll.learner.ranks.feed_links import connect_leader
 from atoll.learner.ranks.group import RankGroup, check_same_skips
 from atoll.learner.ranks.group_executor import GroupExecutor
 from atoll.learner.ranks.messages import (
-    LEAVE_WAIT_S,
     LEFT_ALONE,
     Failed,
     FirstLeases,
@@ -141,17 +141,18 @@ class LeaderRank:
                 self._end_boundary(end)
         return end
 
-    def hand_over(self) -> End:
+    def hand_over(self, departure: Departure = PLANNED_EXIT) -> End:
         with self._sharing_errors():
             try:
-                answer = self._group.answer(LEAVE_WAIT_S)
+                answer = self._group.answer(departure.ranks_wait_s)
             except TimeoutError:
                 raise RunError(LEFT_ALONE) from None
             if not isinstance(answer, Leaving):
                 raise RunError(LEFT_ALONE)
+            has_trained_weights = departure.has_trained_weights and answer.has_trained_weights
             with self._driver.boundary():
                 self._executor.synchronize()
-                end = self._driver.hand_over()
+                end = self._driver.hand_over(departure._replace(has_trained_weights=has_trained_weights))
                 self._end_boundary(end)
         return end
 

@@ -39,8 +39,6 @@ LONG_WAIT_S = 60.0
 Each wait is logged only once, because any output restarts the launcher's --hang-timeout.
 """
 RESTART_RANKS = "restart all of the learner's ranks (`atoll run` does this automatically)"
-LEAVE_WAIT_S = 120.0
-"""Seconds that a leaving rank waits for the others. They may be saving, or stuck in a collective without it."""
 LEFT_ALONE = "only some ranks of this learner have ended its job; let all ranks leave after the same step"
 IF_IT_HANGS = "if it hangs, restart all ranks (`atoll run` does so after --hang-timeout)"
 
@@ -118,7 +116,9 @@ class Over(RankMessage, frozen=True):
 
 
 class Leaving(RankMessage, frozen=True):
-    """A rank ends its job as planned, and makes no further step."""
+    """A rank ends without an error, and makes no further step."""
+
+    has_trained_weights: bool = True
 
 
 class Failed(RankMessage, frozen=True):

@@ -239,6 +239,8 @@ class PauseRequested:
 
     holds_sites: bool = False
     """Whether learners wait for the next syncer, as after `atoll pause`. After a signal, they train on."""
+    restarts_sites: bool = False
+    """Whether they first upload their work and exit, as for a new recipe."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from atoll.common.state_machine import Wake
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
 from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.messages import (
+    RUN_PAUSED,
     Anchors,
     Announce,
     Heartbeat,
@@ -241,7 +242,7 @@ class Syncer:
             case StopRequested():
                 self.finish.stop()
             case PauseRequested():
-                self._early_end.pause(holds_sites=event.holds_sites)
+                self._early_end.pause(holds_sites=event.holds_sites, restarts_sites=event.restarts_sites)
 
     # ------------------------------------------------------------ the loop
 
@@ -410,6 +411,8 @@ class Syncer:
     def _on_stream_opened(self, event: StreamOpened) -> None:
         refusal = self._handshake.refusal(event.hello)
         member = self._handshake.resumed(event.hello)
+        if self._early_end.has_restarted_sites and member is None:
+            refusal = RUN_PAUSED  # The reception asks this process for its plan.
         if refusal is not None:
             self._shares.dismiss(event.hello.name)
         elif member is None:

@@ -9,12 +9,11 @@ from contextlib import suppress
 from atoll.common.bucket import Location, poll_s
 from atoll.protocol.config import LEARNERS_MAX
 from atoll.protocol.declared_recipe import OUTDATED_SHARE, RecipeOptions, is_share_outdated
-from atoll.protocol.messages import Hello, RefusalKind, Refuse
+from atoll.protocol.messages import RESTART_FOR_PLAN, Hello, RefusalKind, Refuse
 from atoll.protocol.plan import Proposal
 from atoll.storage.directory.plan_review import Review, read_asking_review, store_proposal
 
 POLL_S = 0.2
-RESTART = Refuse(RefusalKind.NEW_PLAN, "the run's owner is changing its plan; restart this site with the edited config")
 WAIT = Refuse(RefusalKind.PAUSED, "the run is paused until its owner confirms the new plan")
 
 
@@ -64,7 +63,7 @@ class ReviewDesk:
         review_age_ns = time.monotonic_ns() - self._first_seen_ns[review.name]
         is_older_than_review = hello.generation > 0 or hello.age_ns > review_age_ns
         if is_older_than_review:
-            return RESTART
+            return RESTART_FOR_PLAN
         if is_share_outdated(self.recipe_options, hello.recipe.declared):
             return Refuse(RefusalKind.OTHER_PLAN, OUTDATED_SHARE)
         has_room = hello.name in self._stored or len(self._stored) < LEARNERS_MAX

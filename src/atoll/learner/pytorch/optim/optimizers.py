@@ -42,7 +42,7 @@ class OptimizerSteps:
 
     def _after_step(self, *_: object) -> None:
         self._steps += 1
-        if not torch.compiler.is_compiling() and _is_capturing():
+        if not torch.compiler.is_compiling() and is_capturing():
             self._watched = []  # Replays of this CUDA graph will call no hook.
 
     @contextlib.contextmanager
@@ -94,7 +94,8 @@ class OptimizerSteps:
         return True
 
 
-def _is_capturing() -> bool:
+def is_capturing() -> bool:
+    """Return whether a CUDA graph is being recorded."""
     return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
 
 

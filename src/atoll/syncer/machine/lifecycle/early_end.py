@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import RUN_PAUSED, Advice, AdviceKind
+from atoll.protocol.messages import RESTART_FOR_PLAN, RUN_PAUSED, Advice, AdviceKind
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
@@ -15,6 +15,8 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 
 PAUSE_MAX_NS = 5_000_000_000
 """Longest wait for uploads in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
+RESTART_WAIT_NS = 300_000_000_000
+"""Longest wait for the last uploads before a new recipe. Its command waits twice as long for the pause."""
 JOIN_WAIT_NS = 5_000_000_000
 """Time for which the run stays open after all scripts have stopped, in case one of them joins again."""
 
@@ -40,24 +42,40 @@ class EarlyEnd:
         self._pause_by_ns: int | None = None
         self._end_at_ns: int | None = None
         self._holds_sites = False
+        self._uploads_by_ns: int | None = None
+        """End of the wait for the sites' last uploads, with which a pause for a new recipe begins."""
+        self.has_restarted_sites = False
         self.paused = False
         """Whether the syncer is about to exit. The machine ignores all further events."""
 
-    def pause(self, *, holds_sites: bool) -> None:
+    def pause(self, *, holds_sites: bool, restarts_sites: bool = False) -> None:
         """Pause once the slots in progress and the work of learners that have left are merged."""
-        self._slots.pausing = True
-        self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
         self._holds_sites |= holds_sites
+        can_merge = self._finish.phase is Phase.RUNNING and not (self._slots.pausing or self._ctx.config.locked)
+        if restarts_sites and can_merge:
+            self.has_restarted_sites = True
+            self._uploads_by_ns = self._ctx.now_ns + RESTART_WAIT_NS
+        else:
+            self._uploads_by_ns = None
+            self._slots.pausing = True
+            self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
         for member in self._roster:
             self.send_pause(member)
 
     def send_pause(self, member: Member) -> None:
         """Make a learner wait if an operator is pausing the run. The checkpoint may take minutes (R50)."""
-        if self._holds_sites:
+        if self._uploads_by_ns is not None:
+            self._ctx.send(member.stream, Advice(RESTART_FOR_PLAN.message, AdviceKind.RESTART))
+        elif self._holds_sites:
             self._ctx.send(member.stream, Advice(RUN_PAUSED.message, AdviceKind.PAUSED))
 
     def advance(self) -> bool:
         """Pause or end the run if that is due. Return whether anything changed."""
+        if self._uploads_by_ns is not None:
+            if self._expects_uploads() and self._ctx.now_ns < self._uploads_by_ns:
+                return False
+            self.pause(holds_sites=True)
+            return True
         if self._pause_by_ns is None:
             return self._end_without_learners()
         merging = self._slots.merging
@@ -73,6 +91,11 @@ class EarlyEnd:
             self.paused = True
             self._ctx.act(Paused())
         return False
+
+    def _expects_uploads(self) -> bool:
+        """Return whether a learner that trains has yet to leave, or its agent to upload. A stalled one may be hung."""
+        is_training = any(member.training for member in self._roster)
+        return is_training or any(member.reachable for member in self._roster.uploaders())
 
     def _mark_waiting_learners(self) -> None:
         """Record that nobody trains, so that the run's clock stands still until the next syncer starts."""
@@ -101,7 +124,7 @@ class EarlyEnd:
         if self._finish.phase is not Phase.RUNNING or self._finish.stopping or not self._roster.scripts_ended:
             self._end_at_ns = None
             return False
-        if self._end_at_ns is None and self._slots.settled:
+        if self._end_at_ns is None and self._slots.settled and not self._roster.uploaders():
             self._end_at_ns = self._ctx.now_ns + JOIN_WAIT_NS
         if self._end_at_ns is None or self._ctx.now_ns < self._end_at_ns:
             return False
@@ -114,4 +137,4 @@ class EarlyEnd:
 
     def next_deadline_ns(self) -> int | None:
         """Return when the run may pause or end because of time alone."""
-        return self._end_at_ns if self._pause_by_ns is None else self._pause_by_ns
+        return self._uploads_by_ns or self._pause_by_ns or self._end_at_ns
