@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from atoll.cli.main import main
+from atoll.method.weighting import APART_STEPS
 from atoll.monitor.analysis.summary import participation
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.checkpoints.merged_model import MergedReader
-from atoll.syncer.machine.weights.backlog import APART_STEPS
 from atoll.testing.waiting import wait_for
 from tests.simulation.random_plans import draw
 from tests.simulation.search import watched

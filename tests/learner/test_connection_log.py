@@ -60,3 +60,13 @@ def test_progress__reaches_the_launcher_at_once__and_then_for_a_new_percent_afte
         "the run is 3% complete | loss 2.000 in this site's last 2 steps | 20 tokens/s here",
     ]
     assert lines[2].startswith("training offline, so nothing is merged; this site's own schedule is 50% complete")
+
+
+def test_long_outage__is_logged_once__and_again_for_the_next_one(caplog: pytest.LogCaptureFixture) -> None:
+    log = ConnectionLog("syncer:7700")
+    log.log_long_outage(may_lose_work=True)
+    assert not caplog.records, "without an outage, slots may just be long"
+    log.receive(GONE, 0.5)
+    for may_lose_work in (False, True, True, False, True):
+        log.log_long_outage(may_lose_work=may_lose_work)
+    assert ["may drop this site's work" in record.getMessage() for record in caplog.records] == [True, True]

@@ -12,6 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from atoll.protocol.config import Length
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.recipe import Recipe, unmet_requests
 from atoll.storage.tape.records import NoticeLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
@@ -23,6 +24,7 @@ from tests.support.world_tapes import equal
 
 FEW = settings(max_examples=settings.default.max_examples // 20, derandomize=True)
 """Each example simulates whole runs."""
+LONG_BUDGET = 1500 * 3000
 SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64}
 
 
@@ -234,3 +236,57 @@ def test_request_that_the_run_ignores__gets_a_remedy(asked: Length, tiny_steps: 
     config, plan, _ = first_join(Length(epochs=3))
     [text] = unmet_requests(config, plan, asked, Recipe(tiny_steps=tiny_steps))
     assert remedy in text
+
+
+def with_long_outage(kind: str, *, private: bool = False, steps_ms: tuple[int, ...] = (1000, 1000, 1000)) -> World:
+    """Return a run of a recipe, whose sites train 1,100 steps of its 1,500 without a merge."""
+    recipe = DeclaredRecipe(LONG_BUDGET, 3000, 1000, 3)
+    learners = [
+        LearnerSpec(name=f"l{index}", step_ns=step_ms * MS, tokens=1000, recipe=recipe, private=private)
+        for index, step_ms in enumerate(steps_ms)
+    ]
+    world = World(seed=1, learners=learners, expected=3, fragments=2, steps=0, heartbeat_interval_ns=4 * S)
+    world.at(50 * S, lambda: interrupt(world, kind, 1100 * S))
+    return world
+
+
+def kept_tokens(world: World) -> float:
+    lines = world.records(SlotLine)
+    kept = [each.c_tokens for line in lines for each in line.merged if line.adopted in (None, each.id.session)]
+    return sum(kept) / world.config.fragments
+
+
+@pytest.mark.parametrize(
+    ("kind", "steps_ms", "restarts_again"),
+    [
+        ("syncer", (1000, 1000, 1000), True),
+        pytest.param("syncer", (1000, 1000, 1000), False, marks=pytest.mark.slow),
+        pytest.param("store", (1000, 1000, 1000), False, marks=pytest.mark.slow),
+        pytest.param("syncer", (1000, 1000, 2000), False, marks=pytest.mark.slow),
+    ],
+)
+def test_dropped_work__is_trained_again__and_schedules_follow(
+    kind: str, steps_ms: tuple[int, ...], restarts_again: bool
+) -> None:
+    world = with_long_outage(kind, steps_ms=steps_ms)
+    world.run_until(lambda: world.clock.now_ns >= 1140 * S, limit_s=1200)
+    assert [each.machine.may_lose_work for each in world.sessions] == [step_ms == 1000 for step_ms in steps_ms]
+    world.run_until(lambda: world.clock.now_ns >= 1300 * S, limit_s=200)
+    done = world.syncer.core.slots.progress.done
+    assert 0 <= done * LONG_BUDGET - kept_tokens(world) <= 2 * world.config.interval * 3000, "two rounds are unmerged"
+    assert [each.machine.progress for each in world.sessions] == pytest.approx([done] * 3, abs=0.01)
+    assert not any(each.machine.may_lose_work for each in world.sessions)
+    if restarts_again:
+        world.syncer.die(S)
+    world.run()
+    assert any(line.adopted for line in world.records(SlotLine))
+    assert kept_tokens(world) == pytest.approx(LONG_BUDGET, rel=0.005)
+
+
+@pytest.mark.slow
+def test_private_data__drops_no_work__so_all_of_it_counts() -> None:
+    world = with_long_outage("syncer", private=True)
+    world.run_until(lambda: world.clock.now_ns >= 1140 * S, limit_s=1200)
+    assert not any(each.machine.may_lose_work for each in world.sessions)
+    world.run()
+    assert sum(each.machine.ledger.tokens for each in world.sessions) == pytest.approx(LONG_BUDGET, rel=0.01)

@@ -117,7 +117,7 @@ class BaseLearner:
 
     @property
     def progress(self) -> float:
-        """Progress of the run, from 0 to 1, for learning rate schedules. Falls after an extension or a rollback."""
+        """Progress of the run, from 0 to 1, for learning rate schedules. May fall, as after an extension."""
         return self._rank.status.progress
 
     @property

@@ -102,7 +102,7 @@ class ContributionId(NamedTuple):
 
 class Progress(NamedTuple):
     """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
-    fleet_per_step, checkpoint_step, accumulation, batch_divisor, must_restart]
+    fleet_per_step, checkpoint_step, accumulation, batch_divisor, must_restart, adoption_slot]
 
     The run's progress, and the changes to a site's batch and optimizer, as one learner receives them.
     """
@@ -138,6 +138,8 @@ class Progress(NamedTuple):
     """Number by which the receiver divides its accumulation in a short run."""
     must_restart: bool = False
     """Whether the receiver must upload its work and restart, to take another share."""
+    adoption_slot: Count = 0
+    """The slot at which the run last dropped an outage's work, or 0. A new one resets the receiver's progress."""
 
 
 NO_PROGRESS = Progress()

@@ -1,4 +1,4 @@
-"""Progress falls only by R38, a budget is spent neither early nor late, and a run has one kind of data (R33, R34)."""
+"""Progress falls only by R38 or R43, a budget is spent exactly, and a run has one kind of data (R33, R34)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Budget:
         self._factors: dict[SessionId, float] = {}
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
-        self._seen: dict[tuple[SessionId, Length], float] = {}
+        self._seen: dict[tuple[SessionId, Length, int, bool], float] = {}
 
     @property
     def private(self) -> bool:
@@ -58,6 +58,8 @@ class Budget:
                 for merged in record.merged:
                     assert bool(merged.data_weight) == self.private, f"{merged.id} has the wrong kind of weight"
                     self._merged[merged.id.session] += merged.c_tokens
+                    if record.adopted not in (None, merged.id.session):
+                        self._ended -= merged.c_tokens / self._config.fragments
             case RecoveredLine():
                 for outcome in record.returned:
                     self._merged[outcome.id.session] -= outcome.c_tokens
@@ -116,7 +118,8 @@ class Budget:
     def passed(self, learner: SimLearner) -> None:
         """Check a learner's progress after a step."""
         self._check_translation(learner)
-        key = learner.session, learner.machine.length
+        machine = learner.machine
+        key = learner.session, machine.length, machine.run_progress.adoption_slot, machine.may_lose_work
         before = self._seen.get(key, 0.0)
         self._seen[key] = learner.machine.progress
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"

@@ -245,6 +245,11 @@ class LearnerMachine:
         return self._offline.progress
 
     @property
+    def may_lose_work(self) -> bool:
+        """Whether merges have been missing for so long that the run will keep only one learner's work."""
+        return self._offline.may_lose_work
+
+    @property
     def epochs(self) -> float:
         """Passes of the whole fleet over the data."""
         return self._offline.epochs

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from math import nextafter
 
+from atoll.method.weighting import APART_STEPS
 from atoll.protocol.config import EPOCH_DECIMALS, NO_LENGTH, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.messages import NO_PROGRESS, Progress, RefusalKind
 
@@ -38,7 +39,7 @@ class OfflineProgress:
         self._received = NO_PROGRESS
         self._received_at_step = 0
         self.progress = 0.0
-        """Progress of the run, 0 to 1. Decreases only when the run is extended."""
+        """Progress of the run, 0 to 1. Decreases only when the run is extended, or drops work after an outage."""
         self.slot_limit = config.slots_in(NO_LENGTH)
         """Highest slot that the run may reach before its final round."""
         self.epochs = 0.0
@@ -46,6 +47,8 @@ class OfflineProgress:
         self.passes = 0.0
         """This session's own passes over the data."""
         self.has_private_data = False
+        self.may_lose_work = False
+        """Whether merges have been missing for so long that the run will keep only one learner's work (R43)."""
         self.awaits_agent = False
         """Whether the agent has died, and the next one has not yet reported on its connection."""
         self._pause = Pause.NONE
@@ -79,7 +82,7 @@ class OfflineProgress:
     def receive(self, progress: Progress, slot: int, steps: int) -> None:
         """Record the progress that the syncer reports for a slot."""
         extended = progress.length > self.length
-        if extended:
+        if extended or progress.adoption_slot > self._received.adoption_slot:
             self.progress = progress.done
         if extended or progress.done > self._received.done:
             self._received_at_step = steps
@@ -122,6 +125,7 @@ class OfflineProgress:
         This learner's steps count at once, because the run will count them at its next slot, however late that comes.
         If the run counts fewer, progress stands still until the run has caught up.
         """
+        self._check_outage(steps)
         epochs = self._estimate_epochs()
         total_epochs = self.length.epochs
         if total_epochs:
@@ -135,12 +139,22 @@ class OfflineProgress:
         if self.progress == 1 and not self.connected and self._at_end_since_ns is None:
             self._at_end_since_ns = now_ns
 
+    def _check_outage(self, steps: int) -> None:
+        """Take the other learners' tokens out of the estimate once the run is going to drop them."""
+        config = self._config
+        can_adopt = not (self.has_private_data or config.locked or config.weighting == "paper")
+        may_lose_work = can_adopt and steps - self._received_at_step >= APART_STEPS
+        if may_lose_work and not self.may_lose_work and self._received.fleet_per_step:
+            self.progress = self._received.done
+            self._at_end_since_ns = None
+        self.may_lose_work = may_lose_work
+
     def _progress_per_step(self) -> float:
         """Return the progress of one step. While offline, assume that the other learners keep training too.
 
         Their tokens count when the syncer returns, so the schedule would otherwise skip a part of its decay.
         """
-        if self.connected:
+        if self.connected or self.may_lose_work:
             return self._received.per_step
         return max(self._received.per_step, self._received.fleet_per_step)
 

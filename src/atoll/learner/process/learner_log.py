@@ -63,6 +63,7 @@ class LearnerLog:
         """Show the launcher that the script does not hang, and log a shard that stays unreachable."""
         self._active_s = time.monotonic()
         self.has_merged = any(fragment.merged for fragment in machine.ledger.fragments)
+        self.connection.log_long_outage(may_lose_work=machine.may_lose_work)
         self._activity.report(was_merged=self.has_merged)
         trouble = self._client.bulk_trouble
         is_lasting = trouble is not None and trouble.lasted_s >= SHARD_NOTICE_S

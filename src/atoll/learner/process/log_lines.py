@@ -7,10 +7,11 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from atoll.common.script_events import RunPaused, report_event, report_line
+from atoll.common.script_events import NOT_ON_THE_TAPE, RunPaused, report_event, report_line
 from atoll.common.units import format_quantity
 from atoll.learner.machine.events import WaitCause
 from atoll.learner.machine.ledger import LearnerLedger
+from atoll.method.weighting import APART_STEPS
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
 from atoll.protocol.messages import RUN_PAUSED, Advice, AdviceKind, Outcome, RefusalKind, SeedProgress, Welcome
@@ -35,6 +36,7 @@ class ConnectionLog:
         self._outage: StreamLost | None = None
         self._refusal_count = 0
         self._is_shard_offline = False
+        self._is_long_outage_logged = False
         self._is_paused = False
         self.store_fails = False
         self.joined = False
@@ -89,6 +91,19 @@ class ConnectionLog:
         if not self._is_paused:
             log_pause(reason)
         self._is_paused = True
+
+    def log_long_outage(self, *, may_lose_work: bool) -> None:
+        """Log once per outage that the run may no longer keep this learner's work."""
+        if not may_lose_work:
+            self._is_long_outage_logged = False
+        elif (self.is_offline or self.store_fails) and not self._is_long_outage_logged:
+            self._is_long_outage_logged = True
+            _log.warning(
+                "nothing was merged for %s steps, so the run may drop this site's work since then; training "
+                "continues, but bring the syncer back, or stop all sites but one",
+                f"{APART_STEPS:,}",
+                extra=NOT_ON_THE_TAPE,
+            )
 
     def log_shard_trouble(self, trouble: BulkTrouble | None) -> None:
         """Log once that transfers fail although the syncer answers. Pass None while they work."""

@@ -70,7 +70,7 @@ class MergeTotals:
     earlier_fragment_tokens: int = 0
     """The same for the training before this run, in its parent or without Atoll."""
     rolled_back_fragment_tokens: int = 0
-    """The part of both that rollbacks have discarded."""
+    """The part of both that rollbacks and long outages have discarded."""
     received_bytes: int = 0
     sent_bytes: int = 0
     weight_by_learner: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
@@ -87,6 +87,7 @@ class MergeTotals:
         if not line.merged:
             return
         self.versions[line.fragment] = line.version
+        self.rolled_back_fragment_tokens += line.dropped_tokens
         self.count_by_fragment[line.fragment] += 1
         self.received_bytes += row.received_bytes
         self.sent_bytes += row.sent_bytes

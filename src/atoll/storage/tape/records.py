@@ -280,7 +280,7 @@ class RunState:
     progress: float = 0.0
     """Progress at the newest quorum."""
     ended_tokens: float = 0.0
-    """Sum of `budget_tokens` over all ended sessions."""
+    """Sum of `budget_tokens` over all ended sessions, less the tokens that adoptions have dropped from any session."""
     traffic: TrafficLine | None = None
     epochs: float = 0.0
     """Passes of the whole fleet over the data, at the newest report."""
@@ -625,6 +625,13 @@ class SlotLine:
     """Largest width of the bands that were orthogonalized."""
     adopted: SessionId | None = None
     """The session whose model the run adopted after a long outage, with the rule `average` and zero momentum."""
+
+    @property
+    def dropped_tokens(self) -> int:
+        """Tokens of the contributions that an adoption has left out. They count as merged, but spend no budget."""
+        if self.adopted is None:
+            return 0
+        return sum(work.c_tokens for work in self.merged if work.id.session != self.adopted)
 
 
 @dataclass(frozen=True, slots=True)

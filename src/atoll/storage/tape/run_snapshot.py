@@ -322,6 +322,7 @@ class RunSnapshot:
                 self._norms.add(record, stretch)
                 if record.adopted is not None:
                     self._adoption = Adoption(record.slot, record.adopted)
+                    self._timeline.ended_tokens -= record.dropped_tokens / max(1, len(self.committed.model()))
             case SettingsLine() if not record.refused:
                 self._changes.update((name, value) for name, value in record.changes if name not in Length._fields)
             case ReopenedLine():

@@ -380,6 +380,7 @@ class Syncer:
         self._ctx.commit_done(record)
         match record:
             case SlotLine():
+                self.roster.ended_tokens -= record.dropped_tokens / self._ctx.config.fragments
                 self.slots.commit_done(record.slot)
             case CheckpointLine():
                 self._checkpoints.commit_done()

@@ -228,7 +228,7 @@ class Roster:
         self.term = 0
         self.checkpoint_steps = CheckpointSteps(ctx.config)
         self.ended_tokens = 0.0
-        """Tokens of ended sessions that count toward a token budget."""
+        """Tokens of ended sessions that count toward a token budget, less those that adoptions have dropped."""
 
     # ------------------------------------------------------------ look-ups
 

@@ -109,15 +109,15 @@ class SlotEngine:
         """The newest slot that has closed."""
         self.last = config.slots_in(ctx.plan.length)
         """The last regular slot of the run. The final round follows it."""
-        self.progress = RunProgress(ctx, roster)
+        self.live: dict[int, Slot] = {}
+        """Unsettled slots by number."""
+        self.merging = Merging(ctx, self.live, roster, fragments, outcomes, shards, screening)
+        self.progress = RunProgress(ctx, roster, self.merging.backlog)
         self._traffic = TrafficControl(ctx, roster, self.progress)
         self._review_after = 0
         """The slot after which step times are reliable enough to adjust the traffic."""
         self._closed_progress = 0.0
         """Progress at the newest closed slot."""
-        self.live: dict[int, Slot] = {}
-        """Unsettled slots by number."""
-        self.merging = Merging(ctx, self.live, roster, fragments, outcomes, shards, screening)
         self.pausing = False
         """Whether no new slot may open, because the syncer is about to exit."""
         self._without_quorum: list[Member] | None = None
@@ -323,13 +323,11 @@ class SlotEngine:
 
         If the learners have trained at least a round more than the slot covers, there was an outage without merges.
         """
-        trained_slots = self.progress.move_to_quorum(needed, self._timing.step_ns())
+        trained_slots = self.progress.move_to_quorum(slot.number, needed, self._timing.step_ns())
         slot.progress = self.progress.done
         unmerged_slots = trained_slots - slot.stretch if needed else 0
         unmerged_steps = unmerged_slots * self._config.slot_steps
         round_slots = slot.stretch * self._config.fragments
-        if unmerged_slots >= round_slots:
-            self.merging.backlog.begin(slot.number, unmerged_steps)
         if unmerged_slots >= COSTLY_ROUNDS * round_slots:
             self.progress.report_outage(unmerged_steps, self._closed_progress)
         if self.progress.done >= 1:

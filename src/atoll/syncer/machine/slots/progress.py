@@ -21,6 +21,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.slots import rules
+from atoll.syncer.machine.weights.backlog import Backlog
 
 BUDGETED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
@@ -31,7 +32,8 @@ COSTLY_ROUNDS = 10
 class RunProgress:
     """Progress at the newest slot that reached its quorum. The slot at which it reaches 1 is the last."""
 
-    def __init__(self, ctx: Context, roster: Roster) -> None:
+    def __init__(self, ctx: Context, roster: Roster, backlog: Backlog) -> None:
+        self._backlog = backlog
         self._ctx = ctx
         self._roster = roster
         self.begun = ctx.plan.sites == 1
@@ -174,10 +176,11 @@ class RunProgress:
             epochs = min((member.position.epochs for member in self._roster.ready()), default=0.0)
         self.epochs = max(self.epochs, min(epochs, EPOCHS_MAX))
 
-    def move_to_quorum(self, needed: int, step_ns: int) -> int:
+    def move_to_quorum(self, number: int, needed: int, step_ns: int) -> int:
         """Move the clock and the progress up to a slot's quorum. Return the slot's length in unstretched slots.
 
         Args:
+            number: The slot.
             needed: The size of the quorum, or 0 for a slot that closes without one.
             step_ns: The duration of one step of the run, times the stretch.
         """
@@ -188,6 +191,9 @@ class RunProgress:
             # The votes are sorted, so this is the highest clock that `needed` learners have reached.
             quorum_clock = votes[-needed]
             slots = min((quorum_clock - self.steps) // config.slot_steps, self._slots_left)
+        unmerged_slots = slots - self.stretch if needed else 0
+        if unmerged_slots >= self.stretch * config.fragments:
+            self._backlog.begin(number, unmerged_slots * config.slot_steps)
         self._track_backlog(slots)
         self.steps += slots * config.slot_steps
         for member in self._roster:
@@ -224,6 +230,8 @@ class RunProgress:
         lost_share = steps / self.total_steps()
         if not lost_share:  # A restarted syncer has measured no speeds yet.
             lost_share = steps * done_before / max(1, self.steps - steps)
+        if length.tokens and self._backlog.doomed_tokens():  # Only one learner's steps have spent the budget.
+            lost_share = min(lost_share, self.done - done_before)
         remedy = "extend the run"
         if lost_share:
             extended_length = sum(length) * (1 + lost_share)  # Only one field of a length is not 0.
@@ -259,13 +267,14 @@ class RunProgress:
         usual_max_ns = BUDGETED_ROUNDS * self._config.interval * step_ns
         # The smallest lag always counts in full. Otherwise a run whose uploads are all late would never end.
         lag_max_ns = max(usual_max_ns, min(lags_ns, default=0.0))
+        doomed_tokens = self._backlog.doomed_tokens()
         total_tokens = 0.0
         for member in self._roster.ready():
             # Nobody could upload during an outage, so that work is not overdue. It is measured in steps, because the
             # step times of a restarted syncer are unreliable.
             backlog_tokens = self._backlog_steps * member.position.stride * member.batch_tokens
             tokens_max = member.tokens_per_ns * lag_max_ns + backlog_tokens
-            total_tokens += min(member.unmerged_tokens, tokens_max)
+            total_tokens += min(member.unmerged_tokens - doomed_tokens.get(member.session, 0.0), tokens_max)
         return total_tokens
 
     def message(self, member: Member, done: float) -> Progress:
@@ -294,6 +303,7 @@ class RunProgress:
             accumulation=0 if batch is None else batch.accumulation,
             batch_divisor=changes.batch_divisor,
             must_restart=member.setup.must_restart,
+            adoption_slot=self._backlog.adoption_slot,
         )
 
     def _per_step(self, member: Member) -> float:

@@ -6,7 +6,7 @@ learners, by their unmerged tokens, and each merge takes only the shares of thos
 equal learners return, and two make the first slot, that merge takes two thirds of a step, and a later one the rest.
 
 After a long outage, the learners' models are so far apart that their mean is far worse than any of them. The run then
-*adopts* the model of one learner, which gets the whole step.
+*adopts* the model of one learner, which gets the whole step. The others' work is dropped, and spends no token budget.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import fsum
 
-from atoll.method.weighting import FRESH_ROUNDS, freshness
+from atoll.method.weighting import APART_STEPS, FRESH_ROUNDS, freshness
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import Adoption
 from atoll.syncer.machine.context import Context
@@ -23,8 +23,6 @@ from atoll.syncer.machine.learners.members import Member, Roster
 
 OPEN_ROUNDS = 2
 """Rounds for which the learners' shares of the outer step survive another outage. Some may not be merged yet."""
-APART_STEPS = 1024
-"""Shortest outage after which the run adopts one model. benchmarks/trials.md has the trials."""
 ADOPTABLE_SHARE_MIN = 0.9
 """Share of the largest backlog that a learner needs for its model to be adopted.
 
@@ -43,12 +41,16 @@ class Backlog:
         self._slot = 0
         self._steps: dict[SessionId, int] = {}
         """Steps of each session at the end of the outage."""
+        self._tokens: dict[SessionId, int] = {}
+        """Tokens of each session at the end of the outage."""
         self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
         """For each fragment, the slot that divided the outer step, and each session's share of it."""
         self._adopts = False
         """Whether the outage was so long that the run takes over one learner's model."""
         self.adopted: SessionId | None = None
         """The session whose model the run is adopting."""
+        self.adoption_slot = 0
+        """The slot that has ended the newest outage whose work the run drops; 0 if there was none."""
 
     def restore(self, slot: int, adoption: Adoption | None) -> None:
         """Continue at the newest slot after a restart of the syncer, which counts as an outage too."""
@@ -57,6 +59,8 @@ class Backlog:
             self._slot = adoption.slot
             self.adopted = adoption.session
         self.begin(slot)
+        if adoption is not None and self._adopts:
+            self.adoption_slot = adoption.slot
 
     def begin(self, slot: int, steps: int = 0) -> None:
         """Record that an outage ends with this slot. `steps` is its length, or 0 if that is unknown."""
@@ -70,8 +74,10 @@ class Backlog:
             self.adopted = None
         if are_models_apart:
             self._shares = {}
+            self.adoption_slot = slot
         self._slot = slot
         self._steps = {member.session: member.account.received.steps for member in self._roster.with_settling()}
+        self._tokens = {member.session: member.account.received.tokens for member in self._roster.with_settling()}
         self._drop_outdated_shares(slot)
 
     def _drop_outdated_shares(self, slot: int) -> None:
@@ -89,6 +95,21 @@ class Backlog:
         first_step = announce.own_step - announce.c_steps
         outage_end_step = self._steps.get(contribution.session)
         return is_recent and outage_end_step is not None and first_step <= outage_end_step
+
+    def doomed_tokens(self) -> dict[SessionId, float]:
+        """Return the unmerged tokens of ready learners that an adoption is going to drop, averaged over fragments."""
+        members = [member for member in self._roster.ready() if member.session in self._tokens] if self._adopts else []
+        if not members:
+            return {}
+        kept = self.adopted or max(members, key=lambda member: member.unmerged_tokens).session
+        return {member.session: self._tokens_with_outage(member) for member in members if member.session != kept}
+
+    def _tokens_with_outage(self, member: Member) -> float:
+        """Return a learner's unmerged tokens in the fragments whose next contribution has work from the outage."""
+        fragments = self._ctx.config.fragments
+        later_tokens = member.account.received.tokens - self._tokens[member.session]
+        unmerged = map(member.account.unsettled, range(fragments))
+        return sum(tokens for tokens in unmerged if tokens >= later_tokens) / fragments
 
     def weigh(
         self, slot: int, inputs: Sequence[Contribution], usual_weights: Sequence[float]
