@@ -12,6 +12,8 @@ import numpy as np
 import pytest
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
+from safetensors import safe_open
+from safetensors.numpy import save_file
 
 import atoll.jax
 from atoll.cli.main import main
@@ -176,6 +178,10 @@ def check_run(file: Path) -> None:
     assert np.asarray(loaded["layers"]).min() > 0.5
     with pytest.raises(LayoutError, match=r"'layers' .* is not in params"):
         atoll.jax.load({"small": params["small"]}, file)
+    with safe_open(file, "numpy") as stored:
+        save_file({"small": stored.get_tensor("small")}, part := file.with_name("part"), stored.metadata())
+    with pytest.raises(LayoutError, match="has only 1 of the run's 2 tensors"):
+        atoll.jax.load(params, part)
 
 
 if __name__ == "__main__":

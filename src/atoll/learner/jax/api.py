@@ -282,17 +282,18 @@ def load(params: Params, file: str | os.PathLike[str], stack_axes: Mapping[str, 
         stack_axes: As given to `join`.
 
     Returns:
-        The file's values, with the structure, dtypes and shardings of `params`. Leaves that it lacks are unchanged.
+        The file's values, with the structure, dtypes and shardings of `params`. Leaves outside the run are unchanged.
 
     Raises:
         RunError: The file cannot be read.
-        LayoutError: A tensor of the file is not in `params`, or has another shape.
+        LayoutError: The file lacks a tensor of the run, or one of its tensors is not in `params` or has another shape.
     """
     check_local("file", file, DOWNLOAD_FIRST)
     backend = JaxBackend(params, stack_axes=stack_axes)
     specs = {spec.name: spec for spec in backend.specs()}
     try:
         with open_weights(Path(file)) as source:
+            source.check_complete(Path(file))
             for name in source.names():
                 values = source.get_tensor(name)
                 if name not in specs or specs[name].shape != values.shape:

@@ -35,7 +35,7 @@ def load(
 ) -> None:
     """Load a run's model file into `model`, in place. Call it on all ranks; each reads only its own blocks.
 
-    Tensors that the file lacks (frozen parameters, local buffers) keep their values and are named in a warning.
+    Tensors that were no part of the run, such as local buffers, keep their values and are named in a warning.
 
     Args:
         model: A model like the one that was trained, in any form that `atoll.join` takes.
@@ -45,7 +45,8 @@ def load(
 
     Raises:
         RunError: The file cannot be read.
-        LayoutError: A tensor of the file is not in the model or has another shape. The model is unchanged then.
+        LayoutError: The file lacks a tensor of the run, or one of its tensors is not in the model or has another
+            shape. The model is unchanged then.
     """
     model = module_of(model)
     if not isinstance(model, nn.Module):
@@ -90,6 +91,7 @@ def load_tensors(
     Raises:
         LayoutError: A tensor does not fit. The model is unchanged then.
     """
+    weights.check_complete(path)
     held = HeldBlocks(model, names)
     sources = _match_stored_names(held, weights, stored_names, path)
     for local_name, stored_name in sources.items():

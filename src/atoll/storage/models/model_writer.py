@@ -17,7 +17,7 @@ import numpy as np
 from atoll.common.atomic_files import link_or_copy, remove_tree, replacing, sync_directory, write_large
 from atoll.common.bucket import Location
 from atoll.storage.models.tensor_file import HEADER_BYTES, TensorEntry, TensorFile
-from atoll.storage.models.weight_files import INDEX_FILE, MODEL_FILE, NUMBERED_FILE, files_of
+from atoll.storage.models.weight_files import INDEX_FILE, MODEL_FILE, NUMBERED_FILE, TENSOR_COUNT_KEY, files_of
 from atoll.tensors.hashing import file_digest
 from atoll.tensors.layout import CONSTANT, CONSTANT_BYTES, Fragment, Layout, TensorSpec
 
@@ -82,7 +82,13 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
     else:
         numbered_names = []
         entries_by_file = {file.name: groups[0]}
-    metadata = {"format": "pt", "fingerprint": layout.fingerprint, "settings": layout.extra, **metadata}
+    metadata = {
+        "format": "pt",
+        "fingerprint": layout.fingerprint,
+        "settings": layout.extra,
+        TENSOR_COUNT_KEY: str(sum(map(len, groups))),
+        **metadata,
+    }
     metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
     with _replacing_model(file, numbered_names) as temporary_paths, ExitStack() as stack:
         files = {

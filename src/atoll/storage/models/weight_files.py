@@ -13,11 +13,15 @@ from typing import Any, NamedTuple
 import msgspec
 from safetensors import safe_open
 
+from atoll.errors import LayoutError
+
 MODEL_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
 BEST_FILE = "best.safetensors"
 """The model with the lowest `--eval` loss."""
 NUMBERED_FILE = re.compile(r"model-\d{5}-of-\d{5}\.safetensors")
+TENSOR_COUNT_KEY = "tensor_count"
+"""Metadata of each file: the number of tensors in the whole model. Files of Atoll 0.11 and older lack it."""
 MAPPED_VALUES_MAX = 2**24
 """Values to read before reopening a file, because its mapped pages count as process memory until it is closed."""
 
@@ -73,6 +77,15 @@ class WeightFiles:
     def get_slice(self, name: str) -> Any:
         """Return an object that reads only the values that it is indexed with."""
         return self._file_of(name).get_slice(name)
+
+    def check_complete(self, path: Path) -> None:
+        """Raise LayoutError if the run has written more tensors than these files have. `path` is for the message."""
+        written = self.metadata.get(TENSOR_COUNT_KEY, "")
+        if written.isdecimal() and len(self._tensors) < int(written):
+            raise LayoutError(
+                f"{path} has only {len(self._tensors)} of the run's {written} tensors; pass the folder of the whole "
+                "model, or export it again"
+            )
 
     def close(self) -> None:
         self._file = None
