@@ -1,7 +1,6 @@
 # make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | fake-gpu | newest-PROGRAM | wheel | lint | docs | bench | audit RUN=DIR
-# TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
-PYTHON ?= python3
-PYTHON312 ?= python3.12
+# TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.16.0); PIP_ARGS: extra arguments for pip.
+PYTHON ?= python$(shell cat .python-version)
 VENV ?= .venv
 TORCH_SPEC ?=
 PIP_ARGS ?=
@@ -51,7 +50,7 @@ check: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
 	$(PYTEST) -m "not slow" $(addprefix --ignore=,$(CORE))
 
-# megatron-core wants Python 3.12, but runs on 3.11. MaxText does not, so its tests skip without PYTHON312.
+# megatron-core has no wheel for this Python, so build_helpers.py compiles its one native module.
 # litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
 $(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements*.txt)
 	$(PIP) -e ".[torch,jax,dev,slow]"
@@ -65,9 +64,9 @@ $(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements*.txt)
 	PYTHONPATH=$(VENV)/megatron $(BIN)/python tests/scripts/megatron/build_helpers.py
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/olmo \
 		-r tests/scripts/olmo/requirements.txt
-	if $(PYTHON312) -m venv $(VENV)/maxtext; then \
-		$(VENV)/maxtext/bin/pip install --quiet --disable-pip-version-check $(PIP_ARGS) -e . \
-			-r tests/scripts/maxtext/requirements.txt; fi
+	$(PYTHON) -m venv $(VENV)/maxtext
+	$(VENV)/maxtext/bin/pip install --quiet --disable-pip-version-check $(PIP_ARGS) -e . \
+		-r tests/scripts/maxtext/requirements.txt
 	touch $@
 
 slow: $(VENV)/.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from rich.console import Console
@@ -13,11 +13,10 @@ from rich.progress import track
 from atoll.cli.arguments import parse
 from atoll.cli.main import run_command
 
-Item = TypeVar("Item")
-Options = TypeVar("Options")
 
-
-def run_module(module: str, kind: type[Options], command: Callable[[Options], int], argv: Sequence[str] | None) -> int:
+def run_module[Options](
+    module: str, kind: type[Options], command: Callable[[Options], int], argv: Sequence[str] | None
+) -> int:
     """Run `python -m MODULE` and return its exit status. Errors are printed in one line, as `atoll` prints them."""
     words = sys.argv[1:] if argv is None else argv
     return run_command(lambda words: command(parse(kind, module, words, program="python -m")), words)
@@ -28,7 +27,7 @@ def as_json(value: Any) -> str:
     return msgspec.json.encode(value, enc_hook=float).decode()
 
 
-def tracked(items: Iterable[Item], total: int, description: str, *, quiet: bool = False) -> Iterable[Item]:
+def tracked[Item](items: Iterable[Item], total: int, description: str, *, quiet: bool = False) -> Iterable[Item]:
     """Return the items, with a progress bar on stderr if that is a terminal."""
     if quiet or not sys.stderr.isatty():
         return items

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from atoll.protocol.config import INBOXES
 from atoll.protocol.messages import SessionId
@@ -31,9 +31,6 @@ RESTART_NS = 10 * S
 def even_layout(fragments: int, values: int) -> Layout:
     """Return a layout of equal fragments."""
     return make_layout([TensorSpec(f"t{i:03d}", (values,), "float32") for i in range(fragments)], fragments)
-
-
-Line = TypeVar("Line")
 
 
 class World(Environment):
@@ -175,6 +172,6 @@ class World(Environment):
 
     # ------------------------------------------------------------ results
 
-    def records(self, kind: type[Line]) -> list[Line]:
+    def records[Line](self, kind: type[Line]) -> list[Line]:
         """Return tape records of one kind, in order."""
         return [record for record in self.syncer.tape if isinstance(record, kind)]

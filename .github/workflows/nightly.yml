@@ -31,7 +31,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt}
+        with: {python-version-file: .python-version, cache: pip, cache-dependency-path: constraints.txt}
       # The runner's image already has Chrome.
       - run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
@@ -50,7 +50,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt}
+        with: {python-version-file: .python-version, cache: pip, cache-dependency-path: constraints.txt}
       - run: make ${{ matrix.target }}
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -15,5 +15,5 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt}
+        with: {python-version-file: .python-version, cache: pip, cache-dependency-path: constraints.txt}
       - run: make test check

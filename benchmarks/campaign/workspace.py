@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -20,7 +19,6 @@ from atoll.testing.lab import TORCHRUN
 from benchmarks.campaign.corpus import write_corpus
 from benchmarks.common import ROOT
 
-Part = TypeVar("Part")
 EXAMPLE = ROOT / "examples/pretraining"
 SCRIPTS = Path(__file__).with_name("scripts")
 TORCHTITAN = Path(sys.prefix, "titan")
@@ -64,7 +62,7 @@ class Workspace:
         self.run_command(example, sys.executable, EXAMPLE / "prepare.py")
         write_corpus(self.corpus)
 
-    def part(self, name: str, kind: type[Part], compute: Callable[[Path], Part]) -> Part:
+    def part[Part](self, name: str, kind: type[Part], compute: Callable[[Path], Part]) -> Part:
         """Return the stored result of a part, or compute it in an empty folder. So a repeated command continues."""
         stored = self.folder / f"{name}.json"
         if not stored.exists():

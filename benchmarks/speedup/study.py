@@ -99,7 +99,7 @@ class Study:
                 solo[length] = outcome.loss
             if length > 1 and all(loss >= solo[length] for loss, solo in zip(losses, solos, strict=True)):
                 break
-        return list(map(speedup, losses, solos))
+        return list(map(speedup, losses, solos, strict=True))
 
     def table(self) -> Iterator[str]:
         """Yield the lines of the results in Markdown."""
@@ -129,7 +129,9 @@ class Study:
         runs = self.outcomes(self.atoll(fleet))
         ours = self._speedups(self.atoll(fleet))
         parallel = self.parallel(fleet)
-        over_one = spread(list(map(truediv, ours, self._speedups(self.atoll("1"))))) if "1" in self.fleets else ""
+        over_one = (
+            spread(list(map(truediv, ours, self._speedups(self.atoll("1")), strict=True))) if "1" in self.fleets else ""
+        )
         tunes = self.solo.recipe == TUNED_RECIPE or (fleet == TUNED_FLEET and self.solo.recipe in Options.recipes)
         tuned = _capped(self._speedups(self._results.tuned(parallel))) if tunes else ""
         time = f"{fmean(run.time for run in runs) / self.solo.steps:.2f}"

@@ -133,7 +133,7 @@ def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
             else:
                 launcher = () if way == "alone" else (*ATOLL, "--run", "run", "--learners", LEARNERS[way], "--")
                 subprocess.run([*launcher, *command], cwd=folder, env=environment(), stdout=log, stderr=log, check=True)
-        except (AssertionError, subprocess.CalledProcessError):
+        except AssertionError, subprocess.CalledProcessError:
             print(Path(log.name).read_text()[-4000:], file=sys.stderr)
             raise
         seconds = round(time.monotonic() - began_s, 1)

@@ -213,7 +213,6 @@ def test_join__with_a_declared_recipe__translates_from_the_first_step__and_refus
         join("other", DeclaredRecipe(80_000, 400, 100))
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this PyTorch has no Muon")
 def test_join__with_muon__turns_orthogonalization_off(start: Start) -> None:
     syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"

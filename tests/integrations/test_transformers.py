@@ -46,7 +46,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
     before = [parameter.clone() for parameter in trainer.model.parameters()]
     trainer.train()
     assert len(steps) == count
-    assert all(map(torch.equal, before, trainer.model.parameters()))
+    assert all(map(torch.equal, before, trainer.model.parameters(), strict=True))
     assert "this second call of train() trains nothing" in caplog.text
 
 
@@ -250,7 +250,7 @@ def test_deepspeed__trains_without_a_change(start_atoll, tmp_path: Path, stage: 
     assert len(folders) == 2
     for folder in folders:
         saved = type(merged).from_pretrained(folder, dtype=torch.bfloat16)
-        assert all(map(torch.equal, saved.parameters(), merged.to(torch.bfloat16).parameters()))
+        assert all(map(torch.equal, saved.parameters(), merged.to(torch.bfloat16).parameters(), strict=True))
         history = json.loads((folder / "trainer_state.json").read_text())["log_history"]
         rates = [entry["learning_rate"] for entry in history if "learning_rate" in entry]
         assert rates[-1] < 0.1 * max(rates), "the schedule ends with the run, after half of the script's steps"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import Length, RunConfig
@@ -20,7 +20,6 @@ from simulator.specs import MS, LearnerSpec
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import Outcome, outcome_of
 
-Thing = TypeVar("Thing")
 DEFAULTS = {field.name: field.default for field in fields(Plan)}
 PLAIN_PLAN = (
     "bad_share",
@@ -289,9 +288,9 @@ def _valid(plan: Plan) -> bool:
     return bool(plan.learners)
 
 
-def _cut(things: tuple[Thing, ...], start: int, end: int) -> tuple[Thing, ...]:
+def _cut[Thing](things: tuple[Thing, ...], start: int, end: int) -> tuple[Thing, ...]:
     return things[:start] + things[end:]
 
 
-def _put(things: Sequence[Thing], i: int, thing: Thing) -> tuple[Thing, ...]:
+def _put[Thing](things: Sequence[Thing], i: int, thing: Thing) -> tuple[Thing, ...]:
     return (*things[:i], thing, *things[i + 1 :])

@@ -120,7 +120,9 @@ def test_model__exported__starts_another_run(tmp_path) -> None:
     )
     assert load_file(path)["a"].shape == (2, 3)
     initial_model.check_fits(path, layout)
-    assert all(map(np.array_equal, (initial_model.load_fragment(path, each) for each in layout.fragments), thetas))
+    assert all(
+        map(np.array_equal, (initial_model.load_fragment(path, each) for each in layout.fragments), thetas, strict=True)
+    )
     other = make_layout((TensorSpec("a", (3, 3), "float32"),), 1)
     with pytest.raises(RunError, match="has 'a' as"):
         initial_model.check_fits(path, other)

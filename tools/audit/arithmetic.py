@@ -22,7 +22,7 @@ Layout = Sequence[Sequence]
 
 
 def plain_sum(values: Iterable[float]) -> float:
-    """Add from the left. The built-in `sum` compensates its rounding from Python 3.12 on."""
+    """Add from the left. The built-in `sum` compensates its rounding."""
     total = 0.0
     for value in values:
         total = total + value

@@ -129,7 +129,7 @@ def table(runs: Runs) -> Iterator[str]:
     for system in SYSTEMS:
         rows = [(run.loss, run.tokens / 1e6, run.curve[-1][0], run.longest_step_s) for run in runs.seeds_of(system)]
         if rows:
-            cells = map(spread, zip(*rows, strict=True), (".3f", ".2f", ".0f", ".1f"))
+            cells = map(spread, zip(*rows, strict=True), (".3f", ".2f", ".0f", ".1f"), strict=True)
             yield f"| {system} | {' | '.join(cells)} | {len(rows)} |"
 
 

@@ -10,7 +10,7 @@ array of different row numbers, and what is passed beside it has one value for e
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -143,7 +143,10 @@ class Slots:
     def due_ns(self, runs: Array) -> Array:
         """Return the end of the newest slot's grace window, or NEVER if no slot is in grace."""
         newest = self.reached[runs]
-        return np.where(self._in_grace(runs), self.quorum_ns[runs, newest] + self.grace_ns[runs, newest], NEVER)
+        return cast(
+            np.ndarray,
+            np.where(self._in_grace(runs), self.quorum_ns[runs, newest] + self.grace_ns[runs, newest], NEVER),
+        )
 
     def _in_grace(self, runs: Array) -> Array:
         return self.reached[runs] > self.closed[runs]
@@ -160,9 +163,9 @@ class Slots:
         everyone = ready.any(axis=1) & (self._naming(runs, slot) | ~ready).all(axis=1)
         due = self._in_grace(runs) & (self.last[runs] > 0) & (everyone | (now_ns >= self.due_ns(runs)))
         if not due.any():
-            return due
+            return cast(np.ndarray, due)
         self._close(runs[due], now_ns[due])
-        return due
+        return cast(np.ndarray, due)
 
     def _close(self, runs: Array, now_ns: Array) -> None:
         slot = self.reached[runs]
@@ -234,4 +237,4 @@ class Slots:
         window_ns = slot_rules.grace_ns(
             np.where(no_grace, 0, kth), waits_ns, factor=factor, overlap=overlap, least=np.minimum, most=np.maximum
         )
-        return np.where(no_grace, 0, window_ns).astype(np.int64)
+        return cast(np.ndarray, np.where(no_grace, 0, window_ns).astype(np.int64))

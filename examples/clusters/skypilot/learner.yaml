@@ -15,7 +15,7 @@ envs:
 secrets:
   ATOLL_JOIN: null
 
-setup: uv venv --python 3.12 ~/atoll && uv pip install --python ~/atoll ".[torch]"
+setup: uv venv --python 3.14 ~/atoll && uv pip install --python ~/atoll ".[torch]"
 
 run: |
   export ATOLL_NAME=sky-$(cksum <<< "$SKYPILOT_TASK_ID" | cut -d " " -f 1)   # the same on all its nodes

@@ -14,7 +14,7 @@ envs:
   LEARNERS: null     # expected at all sites together
   OPTIONS: ""        # more options of `atoll syncer`, such as --tokens 2B
 
-setup: uv venv --python 3.12 ~/atoll && uv pip install --python ~/atoll ".[bucket]"
+setup: uv venv --python 3.14 ~/atoll && uv pip install --python ~/atoll ".[bucket]"
 
 run: |
   ~/atoll/bin/atoll syncer --run "$RUN" --expected-learners "$LEARNERS" \

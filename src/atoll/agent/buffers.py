@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.tensors.hashing import Writable
 from atoll.tensors.ranges import Grid, Part
 from atoll.tensors.scattered_bytes import Scattered
 
-Result = TypeVar("Result")
 ON_LOOP_BYTES_MAX = 256 * 1024
 
 
-async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
+async def off_loop[Result](work: Callable[[], Result], size_bytes: int) -> Result:
     """Run work over `size_bytes` bytes: small work in the event loop, larger work in a thread.
 
     Even if this call is canceled, it waits for the thread, which may be writing to a buffer that is about to be reused.

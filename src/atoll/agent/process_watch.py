@@ -30,7 +30,7 @@ class ProcessWatch:
             self._loop.add_reader(self._pidfd, os._exit, 0)
         except ProcessLookupError:
             os._exit(0)
-        except (AttributeError, OSError):  # some systems and containers lack pidfd_open
+        except AttributeError, OSError:  # some systems and containers lack pidfd_open
             self._poll(pid)
 
     def outlive_parent(self, launcher_pid: int) -> None:

@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, Field, fields
 from pathlib import Path
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
 import click
 from click.core import ParameterSource
@@ -21,7 +21,6 @@ from atoll.common.bucket import BucketPath, Location
 from atoll.common.options import dashed, is_setting
 from atoll.errors import AtollError, ConfigError
 
-Options = TypeVar("Options")
 SHOW_ALL = "atoll.help_all"
 """Key in the context's `meta` that `--help-all` sets."""
 ONLY_DURING_A_RUN = ("lr-scale", "grace", "exclusion")
@@ -106,7 +105,7 @@ class DataclassCommand(click.Command):
         return [parameter for parameter in self.params if isinstance(parameter, click.Option)]
 
 
-def command(
+def command[Options](
     kind: type[Options],
     *,
     usual: Mapping[str, Any] | None = None,
@@ -128,7 +127,7 @@ def command(
     )
 
 
-def parse(kind: type[Options], name: str, argv: Sequence[str], program: str = "atoll") -> Options:
+def parse[Options](kind: type[Options], name: str, argv: Sequence[str], program: str = "atoll") -> Options:
     """Return the options of `PROGRAM NAME`. Call it within `run_command`, which handles click's exceptions."""
     parser = command(kind)(lambda options: options)
     context = parser.make_context(f"{program} {name}", list(argv))

@@ -176,7 +176,7 @@ class NewPlan:
             if self.run.plan() == present:
                 error.args = (f"{error}. {UNCHANGED}",)
             raise
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             if self.run.plan() == present:
                 warn(f"interrupted. {UNCHANGED}")
             raise

@@ -140,7 +140,7 @@ def _tokenizer_in(template: Path) -> Any:
         return None  # Without these files, transformers would build an empty tokenizer.
     try:
         return transformers.AutoTokenizer.from_pretrained(template, trust_remote_code=False)
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         return None
 
 

@@ -201,7 +201,7 @@ class EventReader:
         for line in self._new_lines():
             try:
                 event = _DECODER.decode(line)
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 continue  # A full disk can tear a line.
             self._record.add(event)
             if isinstance(event, Message):

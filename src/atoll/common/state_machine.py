@@ -8,14 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-StateT = TypeVar("StateT", bound=str)
-CauseT = TypeVar("CauseT", bound=str)
 
 
 @dataclass(frozen=True, slots=True)
-class Table(Generic[StateT, CauseT]):
+class Table[StateT: str, CauseT: str]:
     """Transitions of one machine. `final` states have no way out.
 
     States and causes are `StrEnum`s, whose values label the diagrams.

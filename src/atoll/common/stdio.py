@@ -20,12 +20,11 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache
 from types import FrameType
-from typing import TYPE_CHECKING, TextIO, TypeVar
+from typing import TYPE_CHECKING, TextIO
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-T = TypeVar("T")
 
 CHUNK_BYTES = 4096
 """Bytes that a writable pipe accepts at once (PIPE_BUF)."""
@@ -152,7 +151,7 @@ class SafeCallbacks:
     def __init__(self) -> None:
         self._failed = False
 
-    def __call__(self, callback: Callable[[T], object], value: T) -> None:
+    def __call__[T](self, callback: Callable[[T], object], value: T) -> None:
         try:
             callback(value)
         except Exception as error:

@@ -8,21 +8,18 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from functools import partial
 from queue import SimpleQueue
-from typing import TypeVar
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 THREADS_MAX = 64
 
 
-def in_background(work: Callable[[], Result]) -> Future[Result]:
+def in_background[Result](work: Callable[[], Result]) -> Future[Result]:
     """Run `work` in a thread that, unlike an executor's, does not delay the exit of the process."""
     future = Future[Result]()
     threading.Thread(target=resolve, args=(future, work), daemon=True).start()
     return future
 
 
-def resolve(future: Future[Result], work: Callable[[], Result]) -> None:
+def resolve[Result](future: Future[Result], work: Callable[[], Result]) -> None:
     """Run `work`, and give the future its result or its exception."""
     try:
         future.set_result(work())
@@ -37,7 +34,7 @@ class BackgroundQueue:
         self._jobs = SimpleQueue[Callable[[], None] | None]()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
-    def submit(self, work: Callable[[], Result]) -> Future[Result]:
+    def submit[Result](self, work: Callable[[], Result]) -> Future[Result]:
         """Queue a job. The first one starts the thread."""
         if self._thread.ident is None:
             self._thread.start()
@@ -60,7 +57,7 @@ class SerialWorker:
     def __init__(self, name: str) -> None:
         self._thread = ThreadPoolExecutor(1, name)
 
-    def submit(self, work: Callable[..., Result], *args: object) -> Future[Result]:
+    def submit[Result](self, work: Callable[..., Result], *args: object) -> Future[Result]:
         """Queue a job. In an exit hook, Python has already ended the thread, so the job runs at once."""
         try:
             return self._thread.submit(work, *args)
@@ -80,7 +77,7 @@ class ThreadPool:
         self._running_max = threads + 1
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="atoll-range")
 
-    def map(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    def map[Item, Result](self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Apply `work` to all items and return the results in order. Do not call it from a thread of the pool.
 
         Submits only a few items at a time, so that several callers take turns. If one fails, waits for the running
@@ -103,7 +100,7 @@ class ThreadPool:
         wait(running)
         return [future.result() for future in futures]
 
-    def share(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    def share[Item, Result](self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Like `map`, but for use within one of its items. The caller does all the work that no idle thread takes."""
         if len(items) == 1:
             return [work(items[0])]
@@ -120,7 +117,7 @@ class ThreadPool:
             jobs.clear()  # Cancelled futures stay in the queue for a while, and must not keep large arrays alive.
         return [own_results[index] if index in own_results else future.result() for index, future in enumerate(futures)]
 
-    def begin(self, work: Callable[[], Result]) -> asyncio.Future[Result]:
+    def begin[Result](self, work: Callable[[], Result]) -> asyncio.Future[Result]:
         """Start `work` in the pool. Call this from the event loop."""
         return asyncio.get_running_loop().run_in_executor(self._threads, work)
 

@@ -138,7 +138,7 @@ def has_lost_the_hook(pid: int) -> bool:
         process = psutil.Process(pid)
         is_python = os.path.basename(process.exe()).startswith("python")
         return is_python and HOOK not in process.environ().get("PYTHONPATH", "").split(os.pathsep)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False
 
 

@@ -135,7 +135,7 @@ class Evaluator:
             return EvalFault(slot, FaultKind.FAILED, shell_status(process.returncode))
         try:
             loss = float(output.split()[-1])
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             self.warn(f"the command's output ends with {output[-60:].strip()!r}")
             return EvalFault(slot, FaultKind.NO_NUMBER)
         if not math.isfinite(loss):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -22,7 +22,6 @@ from atoll.protocol.config import Length
 from atoll.storage.directory.run_directory import OPTIONS_FILE, TAPE_FOLDER, layout_file
 from atoll.storage.tape.files import load_past
 
-Options = TypeVar("Options", bound=RunOptions)
 MACHINE_OPTIONS = ("memory", "syncer_cores", "syncer_machines", "listen", "address", "metrics")
 """Options that are not kept here, because a run may continue on another machine."""
 DEFAULTS = {field.name: field.default for field in fields(RunOptions) if field.name not in MACHINE_OPTIONS}
@@ -40,7 +39,7 @@ def store_options(options: RunOptions, run: Location) -> None:
     write_atomic(run / OPTIONS_FILE, json.dumps(values).encode() + b"\n")
 
 
-def with_stored_options(options: Options, run: Location) -> Options:
+def with_stored_options[Options: RunOptions](options: Options, run: Location) -> Options:
     """Return the options, with those of earlier starts wherever none is given. Raises RunError for a damaged file."""
     stored = _read_options(run)
     if _has_begun(run):

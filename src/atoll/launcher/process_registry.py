@@ -107,7 +107,7 @@ def read_listening(run_dir: Location) -> Listening | None:
         return msgspec.json.decode((run_dir / LISTENING_FILE).read_bytes(), type=Listening)
     except BlockingIOError:  # the store does not answer, and a guess would change the run's address
         raise
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 
@@ -116,6 +116,6 @@ def registered(run_dir: Location) -> dict[str, ProcessIdentity]:
     try:
         data = (local_folder(run_dir) / REGISTRY_FILE).read_bytes()
         processes = msgspec.json.decode(data, type=dict[str, ProcessIdentity])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
     return {name: process for name, process in processes.items() if process.folder == _real_folder(run_dir)}

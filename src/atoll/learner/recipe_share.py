@@ -10,7 +10,7 @@ import os
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,7 +33,7 @@ from atoll.protocol.ticket import describe_silent_syncer, source_of
 QUERY_MODULE = "atoll.monitor.remote.options_query"
 QUERY_TIMEOUT_S = 60.0
 ANSWER_BYTES = 8192
-AllGather: TypeAlias = Callable[[bytes], list[bytes]]
+type AllGather = Callable[[bytes], list[bytes]]
 """Returns the bytes of every rank of a site, which must have the same length."""
 
 
@@ -198,5 +198,5 @@ def _query_syncer(source: str, timeout_s: float) -> bytes:
     try:
         with logging_wait(describe_silent_syncer(source)):
             return subprocess.check_output(command, input=os.fsencode(source)).splitlines()[-1]
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return msgspec.json.encode(OptionsAnswer(outage="the query for the run's options has crashed; see the log"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, cast
 
 import numpy as np
 
@@ -16,7 +16,7 @@ TILE_ROWS = 256
 JOB_ROWS = 512
 """Rows below a diagonal tile that a thread eliminates at once."""
 
-MapJobs: TypeAlias = Callable[[Callable[[Any], Any], Sequence[Any]], list[Any]]
+type MapJobs = Callable[[Callable[[Any], Any], Sequence[Any]], list[Any]]
 """Applies a function to all items, possibly in several threads, and returns the results in order."""
 
 
@@ -75,7 +75,7 @@ class Cholesky:
 
 def _inverse(tile: np.ndarray) -> np.ndarray:
     root_inverse = np.linalg.inv(np.linalg.cholesky(tile.astype(np.float64)))
-    return root_inverse.T @ root_inverse
+    return cast(np.ndarray, root_inverse.T @ root_inverse)
 
 
 def _product(matrix: np.ndarray, columns: np.ndarray) -> np.ndarray:

@@ -99,7 +99,7 @@ def orthogonalize(band: BandValues, power: float, map_jobs: MapJobs = map_serial
         gram = _normalized_gram(band.delta, norm, map_jobs)
         gram[np.diag_indices_from(gram)] += pole
         factorization = Cholesky(gram, map_jobs)
-    except (np.linalg.LinAlgError, MemoryError):
+    except np.linalg.LinAlgError, MemoryError:
         return
     new_norm = sqrt(sum(map_jobs(partial(_amplify, factorization, zero - pole), blocks)))
     map_jobs(partial(_rescale, norm / new_norm, max(column_maxima)), blocks)

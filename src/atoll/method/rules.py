@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import fsum, sqrt
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 WARMUP_ROUNDS = 8
 """Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
@@ -24,7 +24,7 @@ MOMENTUM_MAX = 0.8
 CANCELLED_BELOW = 2.0**-20
 """Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""
 
-Schedule: TypeAlias = Callable[[float, float, float], tuple[float, float]]
+type Schedule = Callable[[float, float, float], tuple[float, float]]
 """(effective number of learners, rounds so far, progress from 0 to 1) -> outer learning rate and Nesterov momentum.
 
 A round merges every fragment once, so the count is fractional.

@@ -19,11 +19,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from math import fsum
 from types import MappingProxyType
-from typing import TypeAlias
 
 import numpy as np
 
-StepDecay: TypeAlias = Mapping[str, float]
+type StepDecay = Mapping[str, float]
 """lr * weight_decay of one step, by the parameter's name in the run. Parameters without decay may be missing."""
 NO_DECAY: StepDecay = MappingProxyType({})
 WIRE = np.dtype("<f4")

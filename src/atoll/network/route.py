@@ -364,7 +364,7 @@ async def _upgrade_to_websocket(stream: TcpStream, url: str, shard: int | None) 
             if error.response.status_code in (200, 426):
                 remedy = "the web server must forward the Upgrade and Connection headers (docs/guide/networks.md)"
             raise HopError(Hop.WEBSOCKET, f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
-        except (WebSocketException, ValueError):
+        except WebSocketException, ValueError:
             raise HopError(Hop.WEBSOCKET, f"{url} redirects or does not speak WebSocket; {remedy}") from None
     if shard is not None and websocket.subprotocol is None:
         websocket.transport.abort()

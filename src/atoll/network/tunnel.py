@@ -15,12 +15,11 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from atoll.errors import AtollError
 from atoll.protocol.channel import KIB, shard_name
 
-T = TypeVar("T")
 FRAME_BYTES = 128 * KIB
 WRITE_TIMEOUT_S = 120.0
 """Time for a peer to read one frame. A relay that is blocked in a write cannot notice that its other side has ended."""
@@ -171,7 +170,7 @@ class Acceptor:
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 connection, _ = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError:  # This process has no free descriptor, and the listener stays readable.
                 self._loop.remove_reader(self._listener)
@@ -192,7 +191,7 @@ def call_in_background(callback: Callable[[], None]) -> None:
     _background_loop(os.getpid()).call_soon_threadsafe(callback)
 
 
-def in_background(work: Coroutine[Any, Any, T]) -> Future[T]:
+def in_background[T](work: Coroutine[Any, Any, T]) -> Future[T]:
     """Run `work` in this process's network thread, so that tunnels also serve callers that block."""
     return asyncio.run_coroutine_threadsafe(work, _background_loop(os.getpid()))
 

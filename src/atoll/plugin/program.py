@@ -202,7 +202,7 @@ def expected_run(given: Mapping[str, Any]) -> str:
     """Return the id of the run that a learner with these arguments will join; empty if only the syncer has it."""
     try:
         return access_to(source_of(given.get("address"))).run_id
-    except (ConfigError, JoinError):  # `atoll.join` will wait for the run, or explain the error.
+    except ConfigError, JoinError:  # `atoll.join` will wait for the run, or explain the error.
         return ""
 
 

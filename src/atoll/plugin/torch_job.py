@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import torch
 
@@ -146,9 +146,9 @@ class TorchJob(Job):
             loader: A `DataLoader`, the result of `mixed_loader`, or anything else that `learner.batches` accepts.
         """
         assert self._learner is not None, "call job.join before job.batches"
-        batches: Any = self._learner.batches(loader, by=self._learner.divide_by)
+        batches = cast(Generator[Any], self._learner.batches(loader, by=self._learner.divide_by))
         self._cleanup.callback(batches.close)
-        return iter(batches)
+        return batches
 
     def _rank(self) -> int:
         return int(torch.distributed.get_rank()) if torch.distributed.is_initialized() else 0

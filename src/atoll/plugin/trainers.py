@@ -236,7 +236,7 @@ class RunBatches:
         self._batches.close()
         self._batches = self._draw()
 
-    def _draw(self) -> Generator[Any, None, None]:
+    def _draw(self) -> Generator[Any]:
         while self._learner.running:
             yield from self._learner.batches(self.loader, accumulation=self._accumulation, by=self._learner.divide_by)
 

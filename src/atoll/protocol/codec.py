@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Annotated, Any, Generic, TypeVar, get_args
+from typing import Annotated, Any, get_args
 
 import msgspec
 from msgspec import Meta
@@ -18,13 +18,12 @@ from atoll.protocol.messages import LearnerMessage, SyncerMessage
 from atoll.protocol.validation import WireError, check, one_line, tidy
 
 BATCH_MAX = 64
-T = TypeVar("T")
 Buffer = bytes | bytearray | memoryview | msgspec.Raw
 
 encode = msgspec.msgpack.Encoder().encode
 
 
-class Shape(Generic[T]):
+class Shape[T]:
     """The codec of one type."""
 
     def __init__(self, kind: type[T]) -> None:

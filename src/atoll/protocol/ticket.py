@@ -105,7 +105,7 @@ def read_ticket(line: str) -> Ticket:
     text = line.strip()
     try:
         return _decode_ticket(text)
-    except (ValueError, msgspec.DecodeError, ConfigError):
+    except ValueError, msgspec.DecodeError, ConfigError:
         raise _damaged(text) from None
 
 

@@ -14,13 +14,13 @@ import functools
 from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
 from atoll.tensors import kernels_numpy
 
-Payload: TypeAlias = np.ndarray
+type Payload = np.ndarray
 """uint16 (bf16) or float32, 1-D, contiguous."""
 LIBRARY = "_kernels"
 _POINTER = ctypes.c_void_p

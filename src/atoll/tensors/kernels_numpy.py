@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import shake_128
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -118,7 +118,7 @@ def directions(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.
 def delta(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: float) -> np.ndarray:
     """Return the weighted sum of the contributions times `scale`, in fp32."""
     with np.errstate(over="ignore", invalid="ignore"):
-        return (mixed(sent, coefficients) * scale).astype(np.float32)
+        return cast(np.ndarray, (mixed(sent, coefficients) * scale).astype(np.float32))
 
 
 def outer(delta: np.ndarray, state: OuterStepArrays) -> OuterStepResult:

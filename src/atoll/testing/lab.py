@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import psutil
 from safetensors.numpy import load_file
@@ -22,8 +22,8 @@ from atoll.testing import witness
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 
-Process: TypeAlias = "subprocess.Popen[bytes]"
-Event: TypeAlias = dict[str, Any]
+type Process = subprocess.Popen[bytes]
+type Event = dict[str, Any]
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1")
 DEADLINE_S = 400
 WORDS = 1000

@@ -18,7 +18,6 @@ from benchmarks.recipe.muon import MUON_LR, check_muon, hidden_matrices, make_mu
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import make_optimizer, set_rate, train_step
 
-pytestmark = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
 NANO = ModelConfig(layers=1, width=16, heads=2, hidden=24, context=16)
 TEXT = b"def turn(island, ring):\n    return [ring[i - 1] for i in range(len(ring)) if ring[i] is not island]\n"
 

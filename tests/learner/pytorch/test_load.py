@@ -105,7 +105,7 @@ def test_load__refuses_a_model_that_lacks_a_trained_tensor(tmp_path: Path, monke
     before = [tensor.clone() for tensor in fresh.parameters()]
     with pytest.raises(LayoutError, match="has only 1 of the run's 2 tensors"):
         atoll.load(fresh, file)
-    assert all(map(torch.equal, fresh.parameters(), before))
+    assert all(map(torch.equal, fresh.parameters(), before, strict=True))
 
 
 @pytest.mark.parametrize("is_old_file", [False, True])

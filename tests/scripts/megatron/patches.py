@@ -1,9 +1,6 @@
-"""Lets Megatron run on Python 3.11 without Transformer Engine. Nothing here is about Atoll."""
-
-import typing
+"""Lets Megatron run without Transformer Engine. Nothing here is about Atoll."""
 
 import torch
-import typing_extensions
 
 
 def with_state(save):
@@ -19,7 +16,6 @@ def with_state(save):
 
 
 def patch():
-    typing.override = typing_extensions.override
     from megatron.core.optimizer import DistributedOptimizer
     from megatron.training import initialize
 

@@ -10,7 +10,7 @@ message. Both sides compute exactly the same delta as `decode(encode(x))` on the
 from __future__ import annotations
 
 import sys
-from typing import TypeAlias, cast
+from typing import cast
 
 import numpy as np
 import torch
@@ -20,7 +20,7 @@ from atoll.errors import ConfigError
 from atoll.tensors.layout import Fragment
 
 PAYLOADS = {"bf16": torch.bfloat16, "fp32": torch.float32}
-Bytes: TypeAlias = Tensor | bytes | bytearray | memoryview
+type Bytes = Tensor | bytes | bytearray | memoryview
 
 
 def _dtype(payload: str) -> torch.dtype:

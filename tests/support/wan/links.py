@@ -9,7 +9,6 @@ most Linux machines.
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import itertools
 import os
@@ -78,11 +77,11 @@ class Machine:
     def entered(self) -> Iterator[None]:
         """Move this thread to the machine, with the threads and processes that it starts meanwhile."""
         with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{self.namespace}") as own:
-            _set_namespace(own.fileno())
+            os.setns(own)
             try:
                 yield
             finally:
-                _set_namespace(home.fileno())
+                os.setns(home)
 
     def plug_in(self, address: str) -> None:
         """Connect a site under this address, which replaces its previous one."""
@@ -143,12 +142,6 @@ def _machine(stack: ExitStack) -> Machine:
     stack.callback(_remove, machine.namespace)
     machine.run("ip link set lo up; echo 4096 131072 6291456 > /proc/sys/net/ipv4/tcp_rmem")
     return machine
-
-
-def _set_namespace(descriptor: int) -> None:
-    """Do what `os.setns` does from Python 3.12 on."""
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
-        raise OSError(ctypes.get_errno(), "setns has failed")
 
 
 def _remove(namespace: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -58,17 +58,20 @@ class ParquetFiles(FileSource):
         self.width = max(1, config.grain_num_threads)
 
     def _rows(self, file: int) -> Iterator[Any]:
-        return iter(input_pipeline_utils.make_parquet_iter_dataset(self.labels[file], self._config.hf_access_token))
+        token = self._config.hf_access_token
+        rows: Iterable[Any] = input_pipeline_utils.make_parquet_iter_dataset(self.labels[file], token)
+        return iter(rows)
 
     def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         return chunks_of(self._rows(part.file), part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        rows = SampleDataset(super().process(raws, seed))
+        rows: Iterable[Any] = SampleDataset(super().process(raws, seed))
         if not self.shuffles:
             return iter(rows)
         window_size = self._config.grain_shuffle_buffer_size
-        return iter(grain.experimental.WindowShuffleIterDataset(rows, window_size=window_size, seed=seed))
+        shuffled: Iterable[Any] = grain.experimental.WindowShuffleIterDataset(rows, window_size=window_size, seed=seed)
+        return iter(shuffled)
 
     def checksum(self, file: int) -> int | None:
         return next(map(_checksum, self._rows(file)), None)

@@ -136,7 +136,8 @@ class StreamFiles(FileSource):
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
         rows = SampleDataset(self._stream.samples(lambda _: self._files.process(raws, seed), seed))
-        return iter(self._stages(rows, dataset_iteration_policy=replace(self._policy, seed=seed)))
+        samples: Iterator[Any] = iter(self._stages(rows, dataset_iteration_policy=replace(self._policy, seed=seed)))
+        return samples
 
     def checksum(self, file: int) -> int | None:
         return self._files.checksum(file)

@@ -65,6 +65,6 @@ def installed_release() -> Release:
     """Return the release that torchtitan must resemble. This goes by a field, because a checkout has no version."""
     try:
         training_config = pkgutil.resolve_name("torchtitan.config.configs:TrainingConfig")
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return VERSION_0_5
     return VERSION_0_4 if "max_context_length" in training_config.__dataclass_fields__ else VERSION_0_5

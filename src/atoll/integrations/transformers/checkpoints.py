@@ -115,7 +115,7 @@ def _is_complete(checkpoint: Path) -> bool:
         json.loads((checkpoint / "trainer_state.json").read_bytes())
         for file in checkpoint.glob("*.safetensors"):
             safe_open(file, framework="pt")
-    except (FileNotFoundError, ValueError, SafetensorError):
+    except FileNotFoundError, ValueError, SafetensorError:
         return False
     patterns = ("optimizer.pt", "scheduler.pt", "scaler.pt", "rng_state*.pth")
     return all(zipfile.is_zipfile(file) for pattern in patterns for file in checkpoint.glob(pattern))

@@ -8,7 +8,6 @@ import itertools
 import secrets
 import socket
 import time
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -32,13 +31,12 @@ from atoll.protocol.site_link.sockets import listen_everywhere
 MESSAGE_BYTES_MAX = 64 * 1024
 CONNECT_S = 2.0
 RETRY_S = 1.0
-Message = TypeVar("Message")
 OWN_NUMBER = 0
 """The number under which the head's own node reports, in place of a link."""
 _link_numbers = itertools.count(1)
 
 
-class SignedLink(Generic[Message]):
+class SignedLink[Message]:
     """A connection that never blocks, on which only the newest message counts. Its methods raise LinkLostError.
 
     Each message is signed together with its position, so that it cannot be forged or replayed.

@@ -8,7 +8,7 @@ import math
 import os
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from atoll.errors import ConfigError, DataUnreachableError
 from atoll.learner.api import running_learners
@@ -26,7 +26,6 @@ from atoll.protocol.data_messages import (
     FileAccess,
 )
 
-Item = TypeVar("Item")
 PROBE_BYTES = 4096
 FAIR_FILES = 32
 """A batch from this many random files is a fair sample of their source."""
@@ -130,7 +129,7 @@ class LeasedStream:
         """Index of the source that weighs most. The run's epochs are passes over this one."""
         self.batches = self._batches_of_all_sessions()
 
-    def _batches_of_all_sessions(self) -> Generator[Any, None, None]:
+    def _batches_of_all_sessions(self) -> Generator[Any]:
         """Yield batches, and begin again whenever the leases are stale."""
         for start in itertools.count():
             opened = self._leases.open_files(self._named_sources(), self._files, is_uneven=not is_fair(self._files))
@@ -230,7 +229,7 @@ class _Paths(FileSource):
         return inputs.samples(0)
 
 
-def files(paths: Sequence[Item]) -> Iterator[Item]:
+def files[Item](paths: Sequence[Item]) -> Iterator[Item]:
     """Yield files (or other items) without end. In each epoch, one rank of one learner gets each file.
 
     Pass the whole list on every rank, and read all of each file. A file counts as read when the loop asks for the next
@@ -258,7 +257,7 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
         yield paths[position]
 
 
-def _leased_paths(paths: Sequence[Item], leases: Leases) -> Iterator[Item]:
+def _leased_paths[Item](paths: Sequence[Item], leases: Leases) -> Iterator[Item]:
     with contextlib.closing(leased_batches(_Paths(paths, leases.setup.rank, leases.setup.ranks))) as leased:
         for path in leased:
             if isinstance(path, str | os.PathLike):
@@ -266,7 +265,7 @@ def _leased_paths(paths: Sequence[Item], leases: Leases) -> Iterator[Item]:
             yield path
 
 
-def leased_batches(files: Files) -> Generator[Any, None, None]:
+def leased_batches(files: Files) -> Generator[Any]:
     """Yield the batches of the learner that joined last, without end."""
     leases = newest_leases()
     assert leases is not None, "call atoll.join first"

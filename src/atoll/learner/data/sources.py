@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -126,7 +126,7 @@ class IndexedSource(FileSource):
         """Return the samples at these positions of a file. All sites have the same order, because they share files."""
         if self.order_id is None:
             return positions
-        return rows_at(0, length, length, self.order_id).take(positions)
+        return cast(np.ndarray, rows_at(0, length, length, self.order_id).take(positions))
 
 
 @dataclass(frozen=True)

@@ -58,7 +58,7 @@ class RepeatedStream:
         self._by_epoch = by_epoch
         self.batches: Iterator[Any] = self._repeat_passes(first_epoch)
 
-    def _repeat_passes(self, first_epoch: int) -> Generator[Any, None, None]:
+    def _repeat_passes(self, first_epoch: int) -> Generator[Any]:
         for epoch in itertools.count(first_epoch):
             yield from self._measure(self._read_pass(epoch))
             if self._by_epoch and isinstance(self.loader, Iterator):

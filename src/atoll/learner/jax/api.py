@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import numpy as np
@@ -38,7 +38,6 @@ from atoll.protocol.ticket import is_off
 from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
 
-Params = TypeVar("Params")
 PLAIN_PLATFORM = "cpu"
 """The platform without background copies. They would compete with training there, and delay updates by a step."""
 
@@ -131,7 +130,7 @@ class Learner(BaseLearner):
             "weight_decay": weight_decay * translation.decay_factor,
         }
 
-    def step(
+    def step[Params](
         self,
         params: Params,
         tokens: Any = None,
@@ -198,7 +197,7 @@ class Learner(BaseLearner):
 
 
 @report_failed_join()
-def join(
+def join[Params](
     params: Params,
     address: str | None = None,
     *,
@@ -273,7 +272,7 @@ def _start(backend: JaxBackend, arguments: JoinArguments) -> Rank:
     return join_run(backend, arguments, None if is_plain else partial(BackgroundCopies, backend))
 
 
-def load(params: Params, file: str | os.PathLike[str], stack_axes: Mapping[str, int] | None = None) -> Params:
+def load[Params](params: Params, file: str | os.PathLike[str], stack_axes: Mapping[str, int] | None = None) -> Params:
     """Read a run's model file.
 
     Args:

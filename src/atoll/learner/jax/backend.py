@@ -115,7 +115,7 @@ class JaxBackend(ModelBackend):
             if not any(values):
                 return {}
             counts = [len(jax.tree.leaves(part)) for part in structure.flatten_up_to(self._params)]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(
                 f"decay={decay!r:.60} must be a number, or a pytree of numbers that matches params"
             ) from None

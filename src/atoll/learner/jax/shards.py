@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,10 +17,8 @@ import numpy as np
 from atoll.learner.model_fragments import odd_stride
 from atoll.learner.ranks.regions import Region
 
-Item = TypeVar("Item")
 
-
-def layers_first(items: tuple[Item, ...], axis: int) -> tuple[Item, ...]:
+def layers_first[Item](items: tuple[Item, ...], axis: int) -> tuple[Item, ...]:
     """Move the entry for `axis` to the front of a shape or an index."""
     return (items[axis], *items[:axis], *items[axis + 1 :]) if axis else items
 

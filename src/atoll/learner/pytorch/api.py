@@ -20,7 +20,7 @@ from atoll.learner.machine.events import Revert
 from atoll.learner.notes import note, note_waste
 from atoll.learner.pytorch.base import TorchLearner
 from atoll.learner.pytorch.data.fingerprint import forked_fingerprint
-from atoll.learner.pytorch.data.order import Batch, DataOrder
+from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.config_values import ConfigValues
 from atoll.learner.pytorch.optim.decay import DecayReader
@@ -169,7 +169,7 @@ class Learner(TorchLearner):
         self._schedules.follow(scheduler, total)
         self._adjust_hyperparameters()
 
-    def batches(
+    def batches[Batch](
         self,
         loader: Iterable[Batch],
         *,
@@ -239,7 +239,7 @@ class Learner(TorchLearner):
                 if not self.running or self._is_epoch_over(epoch, loader):
                     return
 
-    def _is_epoch_over(self, epoch: int, loader: Iterable[Batch]) -> bool:
+    def _is_epoch_over(self, epoch: int, loader: Iterable[object]) -> bool:
         if not self._by_epoch or self.epoch == epoch:
             return False
         # A generator is read to its end. Otherwise the next epoch's generator would repeat the first batches, and the
@@ -256,7 +256,7 @@ class Learner(TorchLearner):
                 "this short run would gain from more merges; next time, pass steps_per_epoch=len(loader) to atoll.join"
             )
 
-    def _after_the_run(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def _after_the_run[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Yield one batch to a script with epochs, so that it can still average over an epoch.
 
         Warn any other script.

@@ -33,7 +33,7 @@ def tensors_of(params: Mapping[str, Tensor], fragment: Fragment) -> list[Tensor]
     specs = fragment.tensors
     found = params.several(specs) if isinstance(params, ModelTensors) else [params.get(spec.name) for spec in specs]
     with contextlib.suppress(AttributeError):  # A missing tensor is None. The slow path below reports it.
-        if not fragment.has_slices and all(map(operator.eq, map(_SHAPE, found), fragment.shapes)):
+        if not fragment.has_slices and all(map(operator.eq, map(_SHAPE, found), fragment.shapes, strict=True)):
             return cast(list[Tensor], found)
     return [_check_and_slice(parameter, spec) for parameter, spec in zip(found, specs, strict=True)]
 

@@ -7,7 +7,7 @@ import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -54,7 +54,7 @@ from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
 from atoll.protocol.ticket import is_off
 
-Optimizers: TypeAlias = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
+type Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
 
 @contextlib.contextmanager

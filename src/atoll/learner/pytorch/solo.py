@@ -15,7 +15,6 @@ from atoll.learner.data.plain import SoloData
 from atoll.learner.data.sampler import Sampler
 from atoll.learner.data.streams import batch_count, no_batches
 from atoll.learner.pytorch.base import TorchLearner
-from atoll.learner.pytorch.data.order import Batch
 from atoll.learner.pytorch.data.replay import samplers_of
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, divided_among_ranks
 from atoll.learner.pytorch.local_model import LocalModel
@@ -49,7 +48,7 @@ class SoloLearner(TorchLearner):
             return True
         return self.exchange(tokens, loss, skipped, metrics)
 
-    def batches(self, loader: Iterable[Batch], **_: Any) -> Iterator[Batch]:
+    def batches[Batch](self, loader: Iterable[Batch], **_: Any) -> Iterator[Batch]:
         """Yield one pass over the loader or, in a script without epochs, pass after pass until its end."""
         setup = self._solo.data.setup
         with divided_among_ranks(loader, setup.rank, setup.ranks):
@@ -58,11 +57,12 @@ class SoloLearner(TorchLearner):
                 if self._by_epoch:
                     return
 
-    def _one_pass(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def _one_pass[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         epoch = self.epoch
         length = self._pass_length(loader)
         step_calls_before = self._optimizer_steps.batches
-        for part in (*samplers_of(loader), getattr(loader, "dataset", None)):
+        parts: list[Any] = [*samplers_of(loader), getattr(loader, "dataset", None)]
+        for part in parts:
             if hasattr(part, "set_epoch"):
                 part.set_epoch(epoch)
         count = 0
@@ -81,7 +81,7 @@ class SoloLearner(TorchLearner):
         self._solo.complete_epoch(epoch)
         self._finish_if_complete()
 
-    def _pass_length(self, loader: Iterable[Batch]) -> int:
+    def _pass_length(self, loader: Iterable[object]) -> int:
         """Return this rank's batches in one pass. The length of `atoll.Sampler` counts the rows of all ranks."""
         ranks = self._solo.data.setup.ranks if _is_endless(loader) and not counts_own_rank_only(loader) else 1
         return math.ceil(batch_count(loader) / ranks)
@@ -95,7 +95,7 @@ class SoloLearner(TorchLearner):
         """Do nothing, because the script's own calls move its scheduler."""
 
 
-def _is_endless(loader: Iterable[Batch]) -> bool:
+def _is_endless(loader: Iterable[object]) -> bool:
     return any(isinstance(sampler, Sampler) for sampler in samplers_of(loader))
 
 

@@ -54,7 +54,7 @@ class TrainedWeights:
         self._tensors.refresh()
         try:
             present = _sample_all(map(self._tensors.tensor, self._parameters)).cpu()
-        except (KeyError, RuntimeError):  # The script has taken its model apart, or freed its memory.
+        except KeyError, RuntimeError:  # The script has taken its model apart, or freed its memory.
             return False
         if _are_equal(present, self._at_boundary):
             return True

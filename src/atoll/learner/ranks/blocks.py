@@ -132,6 +132,6 @@ class Blocks:
             buffers_before = position - parameters_before
             tensor_start = PAYLOAD_BYTES[payload] * parameters_before + value_bytes * buffers_before
             strides = [value_bytes * prod(spec.shape[axis + 1 :]) for axis in range(len(spec.shape))]
-            start = tensor_start + sum(map(mul, region.starts, strides))
+            start = tensor_start + sum(map(mul, region.starts, strides, strict=True))
             yield _BlockBytes(block.uploads, (*region.shape, value_bytes), start, (*strides, 1), own_start)
             own_start += value_bytes * region.size

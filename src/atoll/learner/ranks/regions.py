@@ -6,9 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
 from operator import add, sub
-from typing import Any, TypeVar
-
-Array = TypeVar("Array", bound=Any)
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +29,7 @@ class Region:
     @property
     def stops(self) -> tuple[int, ...]:
         """Index after the last one, in each dimension."""
-        return tuple(map(add, self.starts, self.shape))
+        return tuple(map(add, self.starts, self.shape, strict=True))
 
     def within(self, rows: slice) -> Region:
         """Return the part of this region that lies in `rows`, with row numbers relative to `rows.start`."""
@@ -45,18 +43,18 @@ class Region:
 
     def common(self, other: Region) -> Region:
         """Return the part that is in both regions. It may be empty."""
-        starts = tuple(map(max, self.starts, other.starts))
-        stops = map(min, self.stops, other.stops)
+        starts = tuple(map(max, self.starts, other.starts, strict=True))
+        stops = map(min, self.stops, other.stops, strict=True)
         return Region(starts, tuple(max(0, stop - start) for start, stop in zip(starts, stops, strict=True)))
 
     def relative_to(self, origin: Region, new_origin: Region | None = None) -> Region:
         """Return this region with the corner of `origin` moved to zero, or to the corner of `new_origin`."""
-        starts = tuple(map(sub, self.starts, origin.starts))
+        starts = tuple(map(sub, self.starts, origin.starts, strict=True))
         if new_origin is not None:
-            starts = tuple(map(add, starts, new_origin.starts))
+            starts = tuple(map(add, starts, new_origin.starts, strict=True))
         return Region(starts, self.shape)
 
-    def of(self, whole: Array) -> Array:
+    def of[Array: Any](self, whole: Array) -> Array:
         """Return a view of this region in an array of the full shape, which may have additional trailing dimensions."""
         index = tuple(slice(start, start + size) for start, size in zip(self.starts, self.shape, strict=True))
         view: Array = whole[index]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from atoll.protocol.messages import LOCAL_STATE, WASTED
 from atoll.protocol.problems import Problem, ProblemKind
@@ -20,8 +19,6 @@ HARMFUL_KINDS = (
     ProblemKind.OPTIMIZER,
 )
 """Problems whose effect on the model outlasts them."""
-
-Entry = TypeVar("Entry")
 
 
 @dataclass(slots=True)
@@ -121,7 +118,7 @@ def _subject_of(problem: Problem) -> str:
     return f"{problem.kind} {problem.subject}"
 
 
-def _add_bounded(entries: dict[str, Entry], key: str, entry: Entry) -> None:
+def _add_bounded[Entry](entries: dict[str, Entry], key: str, entry: Entry) -> None:
     entries[key] = entry
     if len(entries) > ENTRIES_MAX:
         oldest = next(iter(entries))

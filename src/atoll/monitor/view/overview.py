@@ -40,7 +40,7 @@ def load_overview(run: Location, view: RunView) -> int:
     """Bring a new view to the state of the overview, and return the number of tape files that it covers."""
     try:
         saved = msgspec.msgpack.decode((run / OVERVIEW_FILE).read_bytes(), type=Overview, dec_hook=_decode_container)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return 0
     covered_files = tape_files(run / TAPE_FOLDER)[: len(saved.files)]
     if saved.version != __version__ or saved.files != covered_files:

@@ -106,7 +106,7 @@ def _read_if_intact(
     header = file.read(HEADER_BYTES)
     try:
         entries = msgspec.json.decode(header[LENGTH_BYTES:], type=dict[str, _HeaderEntry])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     hasher = blake3(header)
     buffers = {}

@@ -12,7 +12,7 @@ import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from safetensors import SafetensorError
 
@@ -37,7 +37,6 @@ from atoll.tensors.ranges import Grid
 
 FILE_PREFIX = "model-"
 FILE_SUFFIX = ".safetensors"
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +113,7 @@ class MergedReader:
         """Return the versions that `read` would return now, without reading any tensor."""
         return tuple(fragment.version for fragment in self.checkpoints()[-1].fragments)
 
-    def read(self, use: Callable[[MergedModel], T]) -> T:
+    def read[T](self, use: Callable[[MergedModel], T]) -> T:
         """Pass the model of the newest intact checkpoint to `use`, and return the result.
 
         Damage shows only while `use` reads the values. In that case, `use` is called again with an older checkpoint.
@@ -191,7 +190,7 @@ def _holds_another_model(path: Path, model: MergedModel) -> bool:
     try:
         with open_weights(path) as weights:
             metadata = weights.metadata
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         # Keep a folder from `atoll export --like`, which has a config.json. Anything else is damaged or incomplete.
         return (path / "config.json").exists()
     if "versions" not in metadata:
@@ -251,7 +250,7 @@ def newest_written(directory: Path) -> tuple[Path, dict[str, str]] | None:
         try:
             with open_weights(path) as weights:
                 metadata = weights.metadata
-        except (OSError, SafetensorError):
+        except OSError, SafetensorError:
             continue
         if metadata.keys() >= {"run_id", "slot", "hash", "versions"}:
             return path, metadata

@@ -118,7 +118,7 @@ def read_best(run: Location) -> Checkpoint | None:
         with (run / CHECKPOINTS_FOLDER / BEST_MANIFEST).open("rb") as file:
             manifest = Upgrade(run).checkpoint(file.read(MANIFEST_BYTES_MAX))
         return msgspec.json.decode(manifest, type=Checkpoint)
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -93,9 +93,9 @@ def pending_request(run_dir: Location) -> OperatorRequest | None:
     try:
         with (run_dir / REQUEST_FILE).open("rb") as file:
             return msgspec.json.decode(file.read(REQUEST_BYTES_MAX), type=OperatorRequest)
-    except (FileNotFoundError, BlockingIOError):  # BlockingIOError: the store is unreachable
+    except FileNotFoundError, BlockingIOError:  # BlockingIOError: the store is unreachable
         return None
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         remove_request(run_dir)
         return None
 

@@ -66,7 +66,7 @@ def read_review(run: Location) -> Review | None:
     """Return the open review, if there is one. Raises OSError."""
     try:
         review = msgspec.json.decode(_read(run / REVIEW_FOLDER / REVIEW_FILE), type=Review)
-    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+    except FileNotFoundError, NotADirectoryError, msgspec.DecodeError:
         return None
     return review if abs(time.time() - review.renewed_s) < LIFETIME_S else None
 

@@ -222,7 +222,7 @@ def is_gone(path: Path, inode: int) -> bool:
     """Return whether the directory with this inode was removed or moved away."""
     try:
         return path.stat().st_ino != inode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return True
     except OSError:
         return False  # the file system does not respond

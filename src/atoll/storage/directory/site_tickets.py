@@ -100,7 +100,7 @@ def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTick
             ticket = msgspec.json.decode(file.read(FILE_BYTES_MAX).decode(), type=SiteTicket)
         ticket = replace(ticket, site=site)  # The file's name decides, in case the file was copied.
         check(ticket)
-    except (msgspec.DecodeError, UnicodeDecodeError, WireError, RecursionError, PermissionError):
+    except msgspec.DecodeError, UnicodeDecodeError, WireError, RecursionError, PermissionError:
         return damaged
     except OSError as error:
         if known is None and isinstance(error, BlockingIOError):

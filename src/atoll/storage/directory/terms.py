@@ -74,7 +74,7 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
         with _file(run, number).open("rb") as file:
             data = file.read(FILE_BYTES_MAX)
             beat_s = _file(run, number).stat().st_mtime
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     try:
         term = msgspec.json.decode(data, type=Term)
@@ -171,7 +171,7 @@ def read_standby(run: Location) -> StandbyState:
     """Return the state of the run's standby. Raises OSError."""
     try:
         stat = (run / TERMS_FOLDER / STANDBY_FILE).stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return StandbyState.NONE
     return StandbyState.WAITING if _is_recent(stat.st_mtime) and stat.st_size else StandbyState.LOST
 

@@ -60,5 +60,5 @@ def saved_versions(directory: Location) -> tuple[Version, ...]:
     try:
         rows = msgspec.json.decode((directory / "manifest.json").read_bytes())["fragments"]
         return tuple(Version(*row["version"]) for row in rows)
-    except (OSError, msgspec.DecodeError, KeyError, TypeError):
+    except OSError, msgspec.DecodeError, KeyError, TypeError:
         return ()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 import numpy as np
 
@@ -18,10 +17,8 @@ from atoll.syncer.shard.versions import Published
 from atoll.tensors.codec import decode_fragment
 from atoll.tensors.layout import Layout
 
-T = TypeVar("T")
 
-
-async def write_at_last(
+async def write_at_last[T](
     what: str, work: Callable[[], Awaitable[T]], run_dir: Location, show: Callable[[str], None]
 ) -> T:
     """Repeat `work` while the store is full or unreachable. Raises RunError after END_WAIT_S."""

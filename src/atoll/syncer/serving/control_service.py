@@ -166,7 +166,7 @@ class ControlService:
         except WireError as error:
             with self._quota.charged():
                 self._listener.report_fault(f"learner {stream.hello.name} was disconnected: {error}")
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError:
             pass
         stream.close()
 

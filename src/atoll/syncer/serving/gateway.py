@@ -42,7 +42,7 @@ class Gateway:
         self._relay = relay
         try:
             self._server = in_background(self._listen(listener, shard)).result()
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             raise RunError(
                 f"WebSocket port {websocket_port(port)} of {host} cannot be opened; choose a --listen port whose "
                 "successor is free too"

@@ -277,7 +277,7 @@ class RemoteShards:
                     self._receive(shard, FROM_SHARD.read(kind, body))
         except WireError as error:
             self._notice(f"shard {shard} was disconnected: {error}")
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError:
             pass
         stream.close()
 

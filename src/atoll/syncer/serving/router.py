@@ -102,7 +102,7 @@ def _listen(host: str, port: int) -> socket.socket:
         else:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             listener = socket.create_server((host, port), family=family, backlog=BACKLOG)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         raise RunError(f"port={port} of {host} cannot be opened; is it in use? choose another") from None
     listener.setblocking(False)
     return listener

@@ -263,7 +263,7 @@ class Arrival:
             self._decoding = asyncio.ensure_future(self._decode(self.payload, pool))
         try:
             return await self._decoding
-        except (OSError, MemoryError):
+        except OSError, MemoryError:
             self._decoding = None
             raise
 

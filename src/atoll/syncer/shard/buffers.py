@@ -62,7 +62,7 @@ def _resize(pages: mmap.mmap, size_bytes: int) -> mmap.mmap:
     _make_room(size_bytes - len(pages))
     try:
         pages.resize(size_bytes)
-    except (OSError, SystemError, BufferError):  # macOS cannot resize, and the last array may still be dying.
+    except OSError, SystemError, BufferError:  # macOS cannot resize, and the last array may still be dying.
         return _map(size_bytes)
     return pages
 

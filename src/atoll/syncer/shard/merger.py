@@ -462,12 +462,12 @@ def _mix(
         shares: The weights of the contributions, normalized to a sum of 1.
         scale: The factor on the whole sum.
     """
-    clipped = tuple(map(mul, coefficients, clips))
+    clipped = tuple(map(mul, coefficients, clips, strict=True))
     if decays is None:
         return Mix(clipped, scale)
-    clipped_decays = list(map(mul, decays, clips))
+    clipped_decays = list(map(mul, decays, clips, strict=True))
     kept = weight_decay.kept_share(shares, clipped_decays, scale)
-    decay_coefficient = math.fsum(map(mul, clipped, decays))
+    decay_coefficient = math.fsum(map(mul, clipped, decays, strict=True))
     return Mix((*clipped, decay_coefficient), scale, kept)
 
 

@@ -7,11 +7,8 @@ import errno
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from atoll.syncer.open_files import DescriptorReserve
-
-Result = TypeVar("Result")
 
 
 class WorkerThread:
@@ -23,12 +20,12 @@ class WorkerThread:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="atoll-worker")
         self._closed = False
 
-    def run(self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
+    def run[Result](self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
         """Run `work` in the thread, then call `then` with its result in the event loop."""
         future = asyncio.get_running_loop().run_in_executor(self._thread, work)
         future.add_done_callback(lambda done: self._on_done(done, then))
 
-    def try_run(self, work: Callable[[], Result], then: Callable[[Result | OSError], None]) -> None:
+    def try_run[Result](self, work: Callable[[], Result], then: Callable[[Result | OSError], None]) -> None:
         """Like `run`, but with spare file descriptors, and `then` receives an OSError instead of the result."""
 
         def guarded() -> Result | OSError:
@@ -42,12 +39,12 @@ class WorkerThread:
 
         self.run(guarded, then)
 
-    async def wait(self, work: Callable[[], Result]) -> Result:
+    async def wait[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work` in the thread, with a spare file descriptor, and return its result."""
         work_with_descriptors = self._reserve.lent()(work)
         return await asyncio.get_running_loop().run_in_executor(self._thread, work_with_descriptors)
 
-    def _on_done(self, done: asyncio.Future[Result], then: Callable[[Result], None]) -> None:
+    def _on_done[Result](self, done: asyncio.Future[Result], then: Callable[[Result], None]) -> None:
         if done.cancelled() or self._closed:
             return
         error = done.exception()

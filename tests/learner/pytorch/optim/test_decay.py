@@ -29,7 +29,7 @@ class Declared(OwnAdamW):
     decoupled_weight_decay = True
 
 
-DECOUPLED = [getattr(torch.optim, name) for name in ("AdamW", "Muon", "Adafactor") if hasattr(torch.optim, name)]
+DECOUPLED = [torch.optim.AdamW, torch.optim.Muon, torch.optim.Adafactor]
 
 
 @pytest.mark.parametrize("kind", [*DECOUPLED, Declared, partial(torch.optim.NAdam, decoupled_weight_decay=True)])

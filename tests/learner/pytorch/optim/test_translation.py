@@ -16,7 +16,6 @@ from atoll.method.translation import Translation
 EIGHTH = Translation(8)
 RECIPE: dict[str, Any] = {"lr": 0.01, "weight_decay": 0.1, "betas": (0.9, 0.95)}
 BY_HAND: dict[str, Any] = {"lr": 0.005, "weight_decay": 0.2, "betas": (0.9, 0.95**0.125)}
-needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 
 
 def weight() -> torch.Tensor:
@@ -48,7 +47,6 @@ def test_l2_regularization__is_part_of_the_loss__and_stays() -> None:
     assert torch.equal(trained(translated(torch.optim.Adam([weight()], **RECIPE))), trained(by_hand))
 
 
-@needs_muon
 def test_muon__steps_as_if_translated_by_hand() -> None:
     by_hand = torch.optim.Muon([weight()], 0.005, weight_decay=0.2, momentum=0.8)
     optimizer = translated(torch.optim.Muon([weight()], 0.01, weight_decay=0.1, momentum=0.95))

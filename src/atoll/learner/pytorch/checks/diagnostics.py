@@ -6,7 +6,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.backend import TorchBackend
@@ -20,11 +20,9 @@ from atoll.protocol.validation import one_line
 from atoll.tensors.layout import Layout
 
 _log = logging.getLogger("atoll")
-Check = TypeVar("Check")
-Result = TypeVar("Result")
 
 
-class Guarded(Generic[Check]):
+class Guarded[Check]:
     """Runs a check, and switches it off if it raises anything but a ConfigError."""
 
     def __init__(self, topic: str, create: Callable[[], Check], *, enabled: bool = True) -> None:
@@ -33,7 +31,7 @@ class Guarded(Generic[Check]):
         if enabled:
             self._check = self._attempt(create)
 
-    def __call__(self, use: Callable[[Check], Result]) -> Result | None:
+    def __call__[Result](self, use: Callable[[Check], Result]) -> Result | None:
         """Return `use(check)`, or None if the check is switched off."""
         check = self._check
         return None if check is None else self._attempt(lambda: use(check))
@@ -46,7 +44,7 @@ class Guarded(Generic[Check]):
             with contextlib.suppress(Exception):
                 check.close()
 
-    def _attempt(self, work: Callable[[], Result]) -> Result | None:
+    def _attempt[Result](self, work: Callable[[], Result]) -> Result | None:
         try:
             return work()
         except ConfigError:

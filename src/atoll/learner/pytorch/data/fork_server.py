@@ -5,7 +5,7 @@ import sys
 
 from atoll.learner.pytorch.data.workers import load_library
 
-if "multiprocessing.forkserver" in sys.orig_argv[-1]:
+if any("multiprocessing.forkserver" in argument for argument in sys.orig_argv):
     library = load_library()
     if library is not None:
         library.atoll_protect_worker(os.getppid())

@@ -68,7 +68,8 @@ class HubSource(FileSource):
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
         stage = _rebuild(self.stage, seed, lambda below: below is self._files, lambda _: _stage_over(self._files, raws))
-        return stage.iter_arrow() if stage.iter_arrow else iter(stage)
+        samples: Iterator[Any] = stage.iter_arrow() if stage.iter_arrow else iter(stage)
+        return samples
 
     def checksum(self, file: int) -> int | None:
         return next((sample_checksum(sample) for _, sample in self._file(file)), None)
@@ -119,7 +120,8 @@ class HubStream:
 
         stage = _rebuild(self._dataset._ex_iterable, seed, lambda below: not _has_mix(below), next_source)
         fresh = {"_distributed": None, "_epoch": 0, "_starting_state_dict": None}
-        return iter(copy_with(self._dataset, _ex_iterable=stage, **fresh))
+        samples: Iterator[Any] = iter(copy_with(self._dataset, _ex_iterable=stage, **fresh))
+        return samples
 
 
 def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]:

@@ -16,7 +16,7 @@ another. A learner reads them by itself, with its own seed.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from atoll.learner.data.division import Division
@@ -32,8 +32,6 @@ from atoll.learner.pytorch.data.strategies import (
     SharedDataset,
     Streams,
 )
-
-Batch = TypeVar("Batch")
 
 
 class DataOrder:
@@ -56,7 +54,7 @@ class DataOrder:
         self._streams = Streams(leases, seeds, epochs)
         self._leased_rows = SharedDataset(leases, self._streams)
         self._own_order = OwnOrder(leases, seeds)
-        self._loops: WeakValueDictionary[int, Generator[Any, None, None]] = WeakValueDictionary()
+        self._loops: WeakValueDictionary[int, Generator[Any]] = WeakValueDictionary()
         """The newest loop over each loader, by the loader's id."""
         self._open_loops = 0
         self._by_epoch = False
@@ -77,7 +75,7 @@ class DataOrder:
         verify: bool = True,
         accumulation: int = 1,
         by: Division | None = None,
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
 
         A new loop over the same loader closes the older loop, which the script may have opened only to look at one
@@ -99,7 +97,7 @@ class DataOrder:
         """Give the files of the leased stream back, and end its workers."""
         self._streams.close_files()
 
-    def _loop(self, request: LoopRequest) -> Generator[Any, None, None]:
+    def _loop(self, request: LoopRequest) -> Generator[Any]:
         self._by_epoch = request.by_epoch
         is_outermost = self._open_loops == 0
         source = self._choose_strategy(request, is_outermost=is_outermost)
@@ -113,7 +111,7 @@ class DataOrder:
             self._open_loops -= 1
             source.close()
 
-    def _choose_strategy(self, request: LoopRequest, *, is_outermost: bool) -> Generator[CountedBatch, None, None]:
+    def _choose_strategy(self, request: LoopRequest, *, is_outermost: bool) -> Generator[CountedBatch]:
         may_share = request.shared and not self._leased_rows.is_active
         if is_stream(request.loader):
             return self._streams.batches(

@@ -50,10 +50,10 @@ class OwnGenerators:
 
     def _swap(self) -> None:
         python_state = random.getstate()
-        numpy_generator = np.random.get_bit_generator()  # type: ignore[attr-defined]
+        numpy_generator = np.random.get_bit_generator()
         torch_state = torch.get_rng_state()
         random.setstate(self._python_state)
-        np.random.set_bit_generator(self._numpy_generator)  # type: ignore[attr-defined]
+        np.random.set_bit_generator(self._numpy_generator)
         torch.set_rng_state(self._torch_state)
         self._python_state = python_state
         self._numpy_generator = numpy_generator

@@ -95,7 +95,7 @@ class Streams:
 
     def batches(
         self, request: LoopRequest, *, may_share: bool, is_outermost: bool, last_length: int
-    ) -> Generator[CountedBatch, None, None]:
+    ) -> Generator[CountedBatch]:
         """Return the batches of a stream. `last_length` is the length of the previous training loader, or 0."""
         stream = self._find(request.loader)
         if stream is None:
@@ -209,7 +209,7 @@ class SharedDataset:
         self._replay: Replay | None = None
         """The custom sampler that the learners share. It outlasts loaders that are created for each epoch."""
 
-    def batches(self, request: LoopRequest) -> Generator[CountedBatch, None, None]:
+    def batches(self, request: LoopRequest) -> Generator[CountedBatch]:
         """Yield batches without end."""
         loader = request.loader
         if isinstance(request.by, Mapping):
@@ -266,7 +266,7 @@ class OwnOrder:
         self._leases = leases
         self._seeds = seeds
 
-    def batches(self, request: LoopRequest) -> Generator[CountedBatch, None, None]:
+    def batches(self, request: LoopRequest) -> Generator[CountedBatch]:
         """Yield batches without end."""
         while True:
             length = batch_count(request.loader)

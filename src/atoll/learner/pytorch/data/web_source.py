@@ -52,13 +52,16 @@ class WebSource(FileSource):
         return cls(dataset, reading[0], reading[-1] + 1)
 
     def _file(self, file: int) -> Iterator[Any]:
-        return iter(copy_with(self._dataset, pipeline=[[{"url": self._urls[file]}], *self._reading_stages]))
+        shard: Iterable[Any] = copy_with(self._dataset, pipeline=[[{"url": self._urls[file]}], *self._reading_stages])
+        return iter(shard)
 
     def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         return chunks_of(self._file(part.file), part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        return iter(copy_with(self._dataset, pipeline=[partial(super().process, raws, seed), *self._processing_stages]))
+        stages = [partial(super().process, raws, seed), *self._processing_stages]
+        samples: Iterable[Any] = copy_with(self._dataset, pipeline=stages)
+        return iter(samples)
 
     def checksum(self, file: int) -> int | None:
         return next(map(sample_checksum, self._file(file)), None)

@@ -116,7 +116,7 @@ def _load_mode_exchange() -> Callable[[Any], object]:
     """Return the driver's function that swaps a thread's capture mode. PyTorch has no binding for it."""
     try:
         return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
-    except (OSError, AttributeError):  # This is not NVIDIA's driver.
+    except OSError, AttributeError:  # This is not NVIDIA's driver.
         return lambda mode: None
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -19,7 +19,7 @@ from atoll.learner.pytorch.optim.decay import is_decoupled
 from atoll.learner.pytorch.optim.optimizers import all_innermost, unwrapped, with_hooks
 from atoll.method.translation import UNTRANSLATED, Translation
 
-Group: TypeAlias = dict[str, Any]
+type Group = dict[str, Any]
 OTHER_NAMES = frozenset({"wd", "adamw_wd", "adamw_lr", "adamw_betas", "mu"})
 """Variants of Muon keep hyperparameters under these keys, where they would stay untranslated."""
 

@@ -19,8 +19,8 @@ def _is_monotone(old: Counters, new: Counters) -> bool:
     return (
         new.steps >= old.steps
         and new.tokens >= old.tokens
-        and all(map(ge, new.overwritten, old.overwritten))
-        and all(map(ge, new.lost, old.lost))
+        and all(map(ge, new.overwritten, old.overwritten, strict=True))
+        and all(map(ge, new.lost, old.lost, strict=True))
     )
 
 
