@@ -26,7 +26,7 @@ from atoll.learner.pytorch.solo import SoloLearner
 def off(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("ATOLL_JOIN", "off")
     monkeypatch.delenv("ATOLL_NAME", raising=False)
-    monkeypatch.delenv(leases.LEARNER_PID, raising=False)
+    monkeypatch.delitem(leases.inherited(), leases.LEARNER_PID, raising=False)
     monkeypatch.setattr(leases, "_newest", {})
     yield
     for learner in running_learners():

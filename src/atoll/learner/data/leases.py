@@ -18,8 +18,8 @@ from atoll.learner.data.sources import FileSource
 from atoll.protocol.data_messages import DataSet, Fingerprint
 from atoll.protocol.messages import Draw
 
-LEARNER_PID = "ATOLL_LEARNER_PID"
-"""Environment variable by which a loader's workers recognize that their parent is a learner."""
+LEARNER_PID = "atoll_learner_pid"
+"""Key in `inherited()` by which a loader's workers recognize that their parent is a learner."""
 
 
 class ReaderSetup(NamedTuple):
@@ -127,24 +127,31 @@ _newest: weakref.WeakValueDictionary[int, Leases] = weakref.WeakValueDictionary(
 """The leases of the learner that joined last. The key is the process id, so that a forked worker finds none."""
 
 
+def inherited() -> dict[str, Any]:
+    """Return what new workers copy from this process. Their environment is the fork server's, which may be stale."""
+    process: Any = multiprocessing.current_process()
+    config: dict[str, Any] = process._config
+    return config
+
+
 def activate(leases: Leases) -> None:
     """Let the readers of this process draw from these leases."""
     _newest[os.getpid()] = leases
-    os.environ[LEARNER_PID] = str(os.getpid())
+    inherited()[LEARNER_PID] = os.getpid()
 
 
 def deactivate(leases: Leases) -> None:
     """Let new readers work without a learner, as for an evaluation after the run."""
     if _newest.get(os.getpid()) is leases:
         del _newest[os.getpid()]
-        os.environ.pop(LEARNER_PID, None)
+        inherited().pop(LEARNER_PID, None)
 
 
 def newest_leases() -> Leases | None:
     """Return the leases of the learner that joined last, if any. Raises ConfigError in a worker of a learner."""
     leases = _newest.get(os.getpid())
     parent = multiprocessing.parent_process()
-    is_worker = parent is not None and os.environ.get(LEARNER_PID) == str(parent.pid)
+    is_worker = parent is not None and inherited().get(LEARNER_PID) == parent.pid
     if leases is None and is_worker:
         raise ConfigError("the run cannot divide data in a loader's workers; use atoll.files in the training process")
     return leases

@@ -15,11 +15,13 @@ from torch.utils.data._utils import signal_handling
 
 from atoll.learner.pytorch.data import workers
 
-PRELUDE = """
+START = """
 import ctypes, os, signal, subprocess, sys, torch
+os.setpgid(0, 0)
+"""
+PRELUDE = """
 from atoll.learner.pytorch.data.workers import protect_workers
 protect_workers()
-os.setpgid(0, 0)
 def batches_of(collate):
     return iter(torch.utils.data.DataLoader(range(999), num_workers=1, collate_fn=collate))
 def block_in_c(rows):
@@ -61,13 +63,14 @@ next(batches)
 
 
 @pytest.fixture
-def start_script(start_python) -> Iterator[Callable[[str], subprocess.Popen[str]]]:
+def start_script(start_python) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     """start_script(CODE): a script with protected workers. They share its output, so `communicate` waits for them."""
     assert find_spec(workers.LIBRARY), "workers.c is not compiled; run `make install`"
     scripts = []
 
-    def start(code: str) -> subprocess.Popen[str]:
-        script = start_python("-c", PRELUDE + code)
+    def start(code: str, method: str = "fork", before_join: str = "") -> subprocess.Popen[str]:
+        choice = f"torch.multiprocessing.set_start_method({method!r})\n"
+        script = start_python("-c", START + choice + before_join + PRELUDE + code)
         scripts.append(script)
         return script
 
@@ -94,8 +97,7 @@ def test_workers__outlive_the_signal__but_end_with_their_script(start_script) ->
 
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_unforked_workers__outlive_the_signal__unless_their_loader_sends_it(start_script, method: str) -> None:
-    choice = f"torch.multiprocessing.set_start_method({method!r})"
-    script = start_script(choice + SIGNALS_ITS_JOB + TERMINATES_ITS_WORKER)
+    script = start_script(SIGNALS_ITS_JOB + TERMINATES_ITS_WORKER, method)
     output, _ = script.communicate(timeout=120)
     assert (script.returncode, output) == (0, "last row: 20\nstatus: 0\n")
 
@@ -103,10 +105,15 @@ def test_unforked_workers__outlive_the_signal__unless_their_loader_sends_it(star
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_unforked_workers__end_if_their_script_dies_after_the_signal(start_script, method: str) -> None:
-    choice = f"torch.multiprocessing.set_start_method({method!r})"
-    script = start_script(choice + SIGNALS_ITS_JOB + "os.kill(os.getpid(), signal.SIGKILL)")
+    script = start_script(SIGNALS_ITS_JOB + "os.kill(os.getpid(), signal.SIGKILL)", method)
     script.communicate(timeout=120)
     assert script.returncode == -signal.SIGKILL
+
+
+def test_workers__outlive_the_signal__after_a_loader_from_before_join(start_script) -> None:
+    script = start_script(SIGNALS_ITS_JOB, "forkserver", "list(torch.utils.data.DataLoader(range(2), num_workers=1))")
+    output, _ = script.communicate(timeout=120)
+    assert (script.returncode, output) == (0, "last row: 20\n")
 
 
 def test_a_worker__can_terminate_its_own_subprocess(start_script) -> None:

@@ -54,6 +54,8 @@ def _protect_unforked_workers() -> None:
     process._config["atoll"] = _ProtectWhenUnpickled()
     server: Any = multiprocessing.forkserver._forkserver
     multiprocessing.set_forkserver_preload([FORK_SERVER_MODULE, *server._preload_modules])
+    # A server from before `join` lacks the handler. It keeps its workers, and the next loader starts another one.
+    server._forkserver_pid = None
 
 
 class _ProtectWhenUnpickled:
