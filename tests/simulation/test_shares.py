@@ -171,6 +171,19 @@ def test_shares__survive_a_restart_of_the_syncer() -> None:
     assert (counts(world), ends(world)) == ([2, 3], [])
 
 
+def test_no_site_restarts__while_the_syncer_needs_its_copy_of_the_model() -> None:
+    sites = [replace(site(name, elastic=False), step_ns=2 * S, up_bytes_per_s=200_000) for name in "abcd"]
+    world = World(seed=1, learners=sites[:2], expected=2, steps=0, fragments=2, fragment_values=150_000)
+    wait(world, 90 * S)
+    world.syncer.die(20 * S)
+    for newcomer in sites[2:]:
+        world.join(newcomer)
+    wait(world, 2 * SETTLE_NS)
+    assert "no merge is lost" in notices(world)
+    assert sorted(ends(world)) == [(name, ReasonCode.NEW_SHARE, 0) for name in "ab"]
+    assert (rows(world)["a"], rows(world)["b"]) == (6, 6)
+
+
 @pytest.mark.parametrize("expected", [1, 3])
 def test_shares__grow_after_a_long_absence(expected: int) -> None:
     world = world_of(site("a"), site("b", elastic=False), site("c"), expected=expected)

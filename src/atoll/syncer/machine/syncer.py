@@ -273,7 +273,7 @@ class Syncer:
     def _follow_fleet(self, newcomer: Member | None = None) -> None:
         """Send new shares at once. A newcomer gets its own with its Welcome."""
         progress = self.slots.progress
-        for member in self._shares.advance(progress.steps, progress.done):
+        for member in self._shares.advance(progress.steps, progress.done, is_recovering=bool(self.fragments.lost)):
             if member is not newcomer:
                 self.slots.send_pace(member)
 

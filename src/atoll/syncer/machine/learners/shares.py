@@ -30,10 +30,12 @@ LAST_RESTART_PROGRESS = 0.9
 
 
 class _RunPhase(NamedTuple):
-    """What the run's progress means for the shares."""
+    """What the run's state means for the shares."""
 
     has_trained: bool = False
     allows_restarts: bool = True
+    is_recovering: bool = False
+    """Whether the syncer has lost its model. Restarts wait, because a site may hold the only copy (R12)."""
 
 
 class _Shortage(NamedTuple):
@@ -149,9 +151,11 @@ class Shares:
 
     # ------------------------------------------------------------ changes
 
-    def advance(self, steps: int, progress: float) -> list[Member]:
+    def advance(self, steps: int, progress: float, *, is_recovering: bool) -> list[Member]:
         """Follow the fleet at this position of the run. Return the learners that must be told of a change."""
-        phase = _RunPhase(has_trained=steps > 0, allows_restarts=progress < LAST_RESTART_PROGRESS)
+        phase = _RunPhase(
+            has_trained=steps > 0, allows_restarts=progress < LAST_RESTART_PROGRESS, is_recovering=is_recovering
+        )
         deadline_ns = self.next_deadline_ns()
         is_due = deadline_ns is not None and self._ctx.now_ns >= deadline_ns
         if phase == self._phase and self._roster.changes == self._reviewed_changes and not is_due:
@@ -179,7 +183,7 @@ class Shares:
             recipe = holders[-1].setup.recipe
             if recipe.choice is None or not self._may_restart(recipe):
                 break
-            holders[-1].setup.must_restart = True
+            holders[-1].setup.must_restart = not self._phase.is_recovering
             surplus.append(holders.pop())
         return surplus
 
@@ -226,7 +230,7 @@ class Shares:
             gains = best_batch(choice, share) != running
             if choice.is_elastic:
                 member.change_batch(running)
-        setup.must_restart = gains and self._may_restart(setup.recipe)
+        setup.must_restart = gains and self._may_restart(setup.recipe) and not self._phase.is_recovering
         return (setup.elastic_batch, setup.must_restart) != before
 
 
