@@ -92,6 +92,24 @@ def test_pytorch__trains_the_budget_in_its_declared_batch(address, tmp_path: Pat
     }
 
 
+def test_an_elastic_loop__that_does_not_read_its_accumulation_again__gets_an_error(address) -> None:
+    optimizer = torch.optim.AdamW((model := torch.nn.Linear(2, 2)).parameters())
+
+    def train_step(accumulation: int) -> None:
+        for _ in range(accumulation):
+            model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        learner.step()
+
+    with atoll.join(model, optimizer, address(), name="a", elastic=True, **RECIPE) as learner:
+        train_step(learner.accumulation)
+        stored = learner.accumulation
+        train_step(stored)
+        with pytest.raises(ConfigError, match=r"elastic=True to join, but has not read learner\.accumulation for this"):
+            train_step(stored)
+    assert learner.steps == 2
+
+
 def test_a_batch_that_varies__counts_the_reported_tokens(address) -> None:
     optimizer = torch.optim.AdamW((model := torch.nn.Linear(2, 2)).parameters())
     with atoll.join(model, optimizer, address(), name="a", options=JoinOptions(batch_varies=True), **RECIPE) as learner:
