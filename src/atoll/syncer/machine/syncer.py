@@ -260,22 +260,25 @@ class Syncer:
             changed = self._advance_once()
             if not changed:
                 changed = self._early_end.advance()
+            if not changed and not self.ended:
+                changed = self._follow_fleet()
         if self.fragments.seeded and not (self.fragments.lost or self.slots.pausing or self.ended):
             self._checkpoints.advance()
         if not self.ended:
-            self._follow_fleet()
             self._rank_waits.advance()
             self._messages.advance()
             self.shards.report_offline()
             self._problems.publish_changes()
         self._set_timer()
 
-    def _follow_fleet(self, newcomer: Member | None = None) -> None:
-        """Send new shares at once. A newcomer gets its own with its Welcome."""
+    def _follow_fleet(self, newcomer: Member | None = None) -> bool:
+        """Send new shares at once, and return whether there were any. A newcomer gets its own with its Welcome."""
         progress = self.slots.progress
-        for member in self._shares.advance(progress.steps, progress.done, is_recovering=bool(self.fragments.lost)):
+        members = self._shares.advance(progress.steps, progress.done, is_recovering=bool(self.fragments.lost))
+        for member in members:
             if member is not newcomer:
-                self.slots.send_pace(member)
+                self.slots.send_share(member)
+        return bool(members)
 
     def _advance_once(self) -> bool:
         """Move the slots and the run's phase one step each. Return whether anything changed."""

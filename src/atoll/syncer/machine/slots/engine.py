@@ -443,6 +443,11 @@ class SlotEngine:
         """Send the newest closed slot to a member that may have missed it."""
         self._send_pace(member, self.closed, 0)
 
+    def send_share(self, member: Member) -> None:
+        """Send a member its new share of the batch. That changes its step time, and so may change the quorum."""
+        self._without_quorum = None
+        self.send_pace(member)
+
     def _send_pace(self, member: Member, slot: int, slack_ns: int) -> None:
         age_ns = self._ctx.now_ns - member.pace.echo_at_ns
         progress = self.progress_for(member)
