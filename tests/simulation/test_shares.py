@@ -22,7 +22,9 @@ from atoll.storage.tape.records import FleetLine, SessionEndLine
 from atoll.syncer.machine.learners.shares import ABSENCE_NS
 from simulator.specs import LearnerSpec, S
 from simulator.world import RESTART_NS
+from tests.simulation.faults import FaultWorld
 from tests.simulation.helpers import notices
+from tests.simulation.plan import Fault, Plan
 from tests.simulation.world import World
 from tests.support.world_tapes import tape_of
 
@@ -192,6 +194,17 @@ def test_shares__grow_after_a_long_absence(expected: int) -> None:
     wait(world, ABSENCE_NS + SETTLE_NS)
     assert rows(world) == {"a": 12, "b": 12}
     assert "the run has shrunk from 3 to 2 sites" in notices(world)
+
+
+def test_an_excluded_site__does_not_restart__when_the_others_take_its_share() -> None:
+    sites = tuple(site(name, elastic=False) for name in "abc")
+    disagrees = Fault(kind="disagrees", learner="c", at_ns=0, for_ns=2 * ABSENCE_NS)
+    settings = {"learners": 3, "steps": 0, "fragments": 2, "interval": 6}
+    world = FaultWorld(Plan(seed=1, settings=settings, learners=sites, faults=(disagrees,)))
+    world.run_until(lambda: counts(world) == [2], limit_s=2 * ABSENCE_NS / S)
+    wait(world, 2 * SETTLE_NS)
+    assert sorted(name for name, _, _ in ends(world)) == ["a", "b"]
+    assert rows(world) == {"a": 12, "b": 12, "c": 8}
 
 
 def test_no_site_restarts__near_the_end() -> None:

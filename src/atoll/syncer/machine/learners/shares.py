@@ -230,7 +230,9 @@ class Shares:
             gains = best_batch(choice, share) != running
             if choice.is_elastic:
                 member.change_batch(running)
-        setup.must_restart = gains and self._may_restart(setup.recipe) and not self._phase.is_recovering
+        # An excluded site holds no share. Each new process would count itself as a further site, and restart again.
+        must_stay = self._phase.is_recovering or self._roster.is_excluded(member)
+        setup.must_restart = gains and self._may_restart(setup.recipe) and not must_stay
         return (setup.elastic_batch, setup.must_restart) != before
 
 
