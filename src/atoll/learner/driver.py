@@ -95,7 +95,6 @@ class BoundaryStatus(NamedTuple):
     accumulation: int = 0
     """Micro-batches in the next step; 0 if the script has not stated its batch."""
     batch_divisor: int = 1
-    must_restart: bool = False
 
 
 class Rank(Protocol):
@@ -211,7 +210,6 @@ class Driver:
             stop_timeout_s=self._stop_timeout_s,
             accumulation=0 if self.batch is None else self.batch.accumulation,
             batch_divisor=run.batch_divisor,
-            must_restart=run.must_restart,
         )
 
     def start(self, timeout_s: float) -> None:
