@@ -63,11 +63,19 @@ class CannotStartError(RefusedError):
     """The first learner's model does not fit the run's options, or the memory or disk of its syncer."""
 
 
-class RunOverError(JoinError, SystemExit):
+class _QuietExit(SystemExit):
+    """Ends a script without a traceback. SystemExit would take the message for its code, and exit with status 1."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.code = None
+
+
+class RunOverError(JoinError, _QuietExit):
     """The run had ended before this learner joined. Uncaught, this ends the script with status 0."""
 
 
-class PlanError(RefusedError, SystemExit):
+class PlanError(RefusedError, _QuietExit):
     """Raised by `join` or `step`: the script must restart. Uncaught, this ends it without a traceback."""
 
 

@@ -17,9 +17,8 @@ from atoll.storage.directory import run_directory
 from atoll.storage.directory.run_directory import open_rundir, owner_of, remove_run
 
 
-def _begin(where: str, run_id: str, at: float, out) -> None:  # type: ignore[no-untyped-def]
-    while time.time() < at:
-        pass
+def _begin(where: str, run_id: str, start, out) -> None:  # type: ignore[no-untyped-def]
+    start.wait()
     try:
         open_rundir(Path(where), run_id)
         out.put(run_id)
@@ -32,8 +31,8 @@ def test_open_rundir__of_processes_that_race_exactly_one_has_it(tmp_path):
     for round_ in range(5):
         where = tmp_path / f"run{round_}"
         out = context.SimpleQueue()
-        at = time.time() + 0.1
-        racers = [context.Process(target=_begin, args=(str(where), f"run-{i}", at, out)) for i in range(6)]
+        start = context.Barrier(6)
+        racers = [context.Process(target=_begin, args=(str(where), f"run-{i}", start, out)) for i in range(6)]
         for racer in racers:
             racer.start()
         said = [out.get() for _ in racers]

@@ -284,8 +284,12 @@ def test_observers__at_the_end_of_a_run_are_waited_for__but_not_for_ever(monkeyp
         served = observer_service.Observers(RunWithModel(one_fragment(10)))
         said: list[str] = []
         told: list[str] = []
-        fetching = asyncio.ensure_future(served.fetch(query(wait_ns=10**15), Slow()))
-        fetching.add_done_callback(lambda _: said.append("fetched"))
+
+        async def fetch() -> None:
+            await served.fetch(query(wait_ns=10**15), Slow())
+            said.append("fetched")
+
+        fetching = asyncio.ensure_future(fetch())
         await asyncio.sleep(0)
         served.end(over=over)
         asyncio.get_running_loop().call_later(0.05 if over else 1, Slow.go_on.set)

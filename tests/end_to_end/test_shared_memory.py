@@ -98,11 +98,11 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 CHILD = """
-import os, sys
-vars(os).pop('memfd_create', None)  # some Pythons have none
+import sys
 from atoll.errors import JoinError
 from atoll.protocol import shared_memory as memory
 from atoll.common.memory_limits import FreeSpace as Room
+sys.platform = "darwin"  # It has no memfd.
 if sys.argv[1] == "unseen":
     memory.free_disk = lambda fd: None
 shared = memory.SharedMemory(memory.create_file())
@@ -127,6 +127,13 @@ def test_without_memfd__the_temporary_folder_must_hold_it(small_disk: Path, look
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 0, f"{done.returncode} {done.stderr}"
     assert said in done.stdout
+
+
+def test_on_linux__the_file_is_in_memory__whatever_python_offers(monkeypatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with open(create_file(), "rb") as file:
+        assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:atoll")
+        assert not os.get_inheritable(file.fileno())
 
 
 def test_reserved_pages__are_taken_at_once() -> None:

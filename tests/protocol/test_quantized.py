@@ -64,10 +64,10 @@ def test_size_and_error__are_as_planned__and_small_tensors_and_buffers_stay_exac
 
 HARD = {
     "zeros": np.zeros(65_536),
-    "one huge value": np.append(NOISE[:65_535], 1e25),
+    "one huge value": np.append(NOISE[:65_535], np.float64(1e25)),
     "only one value": np.append(np.zeros(65_535), -3.0),
     "equal magnitudes": np.sign(NOISE[:65_536]),
-    "equal magnitudes and an outlier": np.append(np.sign(NOISE[:65_535]), 100),
+    "equal magnitudes and an outlier": np.append(np.sign(NOISE[:65_535]), np.float64(100)),
     "heavy tails": NOISE[:65_536] ** 7,
 }
 
@@ -99,7 +99,7 @@ def test_shadow__reaches_values_that_stand_still__by_a_chain_of_differences() ->
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -3e38])
 def test_value_that_is_not_finite_or_could_overflow__is_not_coded(value: float) -> None:
-    assert encode_range(bf16(np.append(value, NOISE[: SIZE + 8])), None, GRID.ranges[0], 2) is None
+    assert encode_range(bf16(np.append(np.float64(value), NOISE[: SIZE + 8])), None, GRID.ranges[0], 2) is None
 
 
 def test_truncated_code__is_refused_at_every_length() -> None:

@@ -29,7 +29,7 @@ def stream_batches():
     import datasets
 
     stream = datasets.load_dataset("json", data_files=paths, streaming=True, split="train").shuffle(buffer_size=16)
-    loader = torch.utils.data.DataLoader(stream, batch_size=8, num_workers=1)
+    loader = torch.utils.data.DataLoader(stream, batch_size=8, num_workers=1, multiprocessing_context="fork")
     return (batch["row"].tolist() for batch in learner.batches(loader))
 
 

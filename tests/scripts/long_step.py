@@ -17,7 +17,7 @@ if int(os.environ.get("WORLD_SIZE", "1")) > 1:
     torch.distributed.init_process_group("gloo")
 model = torch.nn.Linear(4, 4)
 learner = atoll.join(model, torch.optim.SGD(model.parameters()), steps=10**6)
-for _ in learner.batches(torch.utils.data.DataLoader(range(999), num_workers=1)):
+for _ in learner.batches(torch.utils.data.DataLoader(range(999), num_workers=1, multiprocessing_context="fork")):
     if learner.steps == int(os.environ.get("SHORT_STEPS", "20")):
         Path("long step").touch()
         time.sleep(float(sys.argv[-1]))

@@ -16,7 +16,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 dataset = webdataset.WebDataset(sorted(map(str, Path("data").iterdir())), shardshuffle=False, nodesplitter=None)
 learner = atoll.join(model, optimizer)
 with open(f"samples-{os.environ['RANK']}.txt", "a", buffering=1) as samples:
-    for batch in learner.batches(DataLoader(dataset.decode(), 4, num_workers=2)):
+    for batch in learner.batches(DataLoader(dataset.decode(), 4, num_workers=2, multiprocessing_context="fork")):
         loss = model(torch.eye(8)[batch["cls"] % 8]).square().mean()
         optimizer.zero_grad()
         loss.backward()

@@ -16,8 +16,10 @@ by its descriptor, so that nothing has a name that outlives a crash.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import mmap
 import os
+import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -29,6 +31,7 @@ from atoll.tensors.layout import Layout
 
 PAGE_BYTES = 4096
 TRANSFER_PROCESSES_MAX = 32
+MFD_CLOEXEC = 1
 # Indices of the int64 values in page 0.
 _STEPS, _WAITING, _AWAITED_RANK, _BEATS, _PROGRESS = range(5)
 
@@ -87,12 +90,21 @@ def plan_of(layout: Layout, config: RunConfig) -> MemoryLayout:
 
 def create_file() -> int:
     """Return the descriptor of a new anonymous file of one page."""
-    if hasattr(os, "memfd_create"):
-        fd = os.memfd_create("atoll", os.MFD_CLOEXEC)
+    if sys.platform == "linux":
+        fd = _memfd_create()
     else:
         fd, path = tempfile.mkstemp(prefix="atoll-")
         os.unlink(path)
     os.ftruncate(fd, PAGE_BYTES)
+    return fd
+
+
+def _memfd_create() -> int:
+    """Call the C library. Portable builds of Python lack `os.memfd_create`, and a file on a disk would be slow."""
+    fd: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"atoll", MFD_CLOEXEC)
+    if fd < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
     return fd
 
 
@@ -132,7 +144,7 @@ class SharedMemory:
 
     def reserve(self, plan: MemoryLayout) -> None:
         """Map all buffers and allocate their pages, so that a lack of memory raises JoinError, not SIGBUS later."""
-        memory = free_memory() if hasattr(os, "memfd_create") else free_disk(self.fd)
+        memory = free_memory() if sys.platform == "linux" else free_disk(self.fd)
         if memory is not None and memory.free_bytes < plan.total_bytes:
             raise JoinError(_no_memory(plan, f"{memory.where} has {gib(memory.free_bytes)} left"))
         try:

@@ -135,6 +135,7 @@ RECIPES = st.builds(
     st.sampled_from([0, 50, 1000]),
     st.booleans(),
     st.booleans(),
+    workers=st.just(0),
     keeps_workers=st.booleans(),
 )
 LATE_AND_KILLED = (

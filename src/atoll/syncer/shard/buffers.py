@@ -19,6 +19,8 @@ SIZE_BITS = 5
 """Sizes are rounded up to this many leading bits, so that fragments of nearly equal size can share pages."""
 SPARES_MAX = 12
 """Number of freed buffers to keep: enough for those that one merge of eight learners frees."""
+MADV_FREE: int = getattr(mmap, "MADV_FREE", 8)
+"""Portable builds of Python for Linux lack this constant."""
 
 _spares: deque[mmap.mmap] = deque(maxlen=SPARES_MAX)
 
@@ -89,6 +91,6 @@ def _map(size_bytes: int) -> mmap.mmap:
 
 def _release(pages: mmap.mmap) -> None:
     """Keep a freed buffer's pages for reuse, but let the system reclaim them if it needs memory."""
-    with contextlib.suppress(OSError, AttributeError):  # Without MADV_FREE, the pages are unmapped.
-        pages.madvise(mmap.MADV_FREE)
+    with contextlib.suppress(OSError):  # If the system lacks MADV_FREE, the pages are unmapped.
+        pages.madvise(MADV_FREE)
         _spares.append(pages)

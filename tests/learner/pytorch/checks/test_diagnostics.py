@@ -59,7 +59,7 @@ def test_frozen_weights_of_a_quantizing_library__are_not_sampled() -> None:
 
 def test_join__reads_the_first_parameters_back__and_needs_no_calls_of_linux(start, monkeypatch) -> None:
     address = address_of(start("syncer", settings={"steps": 8, "interval": 4, "fragments": 1}))
-    for name in ("posix_fallocate", "memfd_create", "sched_getaffinity", "pidfd_open"):
+    for name in ("posix_fallocate", "sched_getaffinity", "pidfd_open"):
         monkeypatch.delattr(os, name, raising=False)
     model = nn.Linear(4, 4)
     broken = nn.Linear(4, 4)
