@@ -155,6 +155,10 @@ class OptimizerError(ConfigError):
     """Raised by `step`: the optimizer updates tensors other than those that Atoll exchanges."""
 
 
+class WasteError(ConfigError):
+    """Raised by `join` or `step`: the script wastes or spoils this learner's work, and a restart would not help."""
+
+
 # ---------------------------------------------------------------- parts of a message
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ import torch
 from torch import nn
 
 from atoll.common.script_state import own_folder
+from atoll.errors import WasteError
 from atoll.integrations.transformers.reference_model import ReferenceModel
 from atoll.learner.process.default_name import hold_default_name, release_name
 from atoll.plugin.trainers import batch_size, learner_name
@@ -63,10 +65,22 @@ def join(folder: Path, progress: float, value: float, *, same: bool = True, **ar
     return reference.weight.item()
 
 
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_precomputed_reference__is_not_stale_for_a_fresh_adapter_with_another_seed(tmp_path, is_trained: bool) -> None:
+    model = nn.ParameterDict({"lora_A": torch.randn(2, 4), "lora_B": torch.zeros(4, 2)})
+    vars(model)["peft_config"] = {}
+    args = SimpleNamespace(output_dir=tmp_path, precompute_ref_log_probs=True)
+    watched = ReferenceModel(SimpleNamespace(model=model, args=args))
+    nn.init.normal_(model["lora_A"])
+    nn.init.constant_(model["lora_B"], is_trained)
+    with pytest.raises(WasteError) if is_trained else contextlib.nullcontext():
+        watched.update(SimpleNamespace(progress=0, settings=SimpleNamespace(run_id="r")))
+
+
 def test_reference__is_the_starting_model__also_for_a_late_learner(tmp_path: Path, caplog) -> None:
     assert [join(tmp_path, 0, 0), join(tmp_path, 0.5, 2), join(tmp_path, 0, 1, same=False)] == [0, 0, 9]
     assert not caplog.text
-    assert join(tmp_path, 0, 1, precompute_ref_log_probs=True) == 0
-    assert "the reference is stale; load the starting model in the script" in caplog.text
+    with pytest.raises(WasteError, match="the reference is stale; load the starting model in the script"):
+        join(tmp_path, 0, 1, precompute_ref_log_probs=True)
     assert [join(tmp_path, 0, 1), join(tmp_path, 0.5, 2)] == [1, 1]
     assert "learners that join later need a copy of" in caplog.text

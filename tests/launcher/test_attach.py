@@ -240,9 +240,10 @@ def test_steps_without_tokens__are_reported__and_end_the_script(start_atoll, tmp
 
 @pytest.mark.slow
 def test_wasted_work__reaches_both_consoles_and_the_status(start_atoll, tmp_path, capsys) -> None:
-    after = "model.bias.requires_grad_(False); learner.step(1)"
-    problem = "is still exchanged"
-    before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)"
+    after = "learner.step(1)"
+    problem = "cannot reset the state"
+    before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)\n"
+    before += f"from atoll.learner.notes import note_waste; note_waste({problem!r})"
     (tmp_path / "train.py").write_text(LOOP.format(before=before, after=after))
     center = start_atoll(*RUN, "train.py")
     assert "learner l1 reports: " in line_with(center, problem)

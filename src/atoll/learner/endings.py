@@ -23,6 +23,7 @@ ERROR_ENDINGS: dict[type[BaseException], Ending] = {
     errors.NewPlanError: Ending.NEW_PLAN,
     errors.OtherPlanError: Ending.OTHER_PLAN,
     errors.OptimizerError: Ending.REFUSED,
+    errors.WasteError: Ending.REFUSED,
     errors.DataKindError: Ending.REFUSED,
     errors.SyncerGoneError: Ending.SYNCER_ABSENT,
     errors.DataUnreachableError: Ending.DATA_UNREACHABLE,
@@ -77,7 +78,7 @@ def reason_of_error(error: BaseException) -> Reason:
     """
     if isinstance(error, KeyboardInterrupt):
         return Reason(ReasonCode.INTERRUPTED)
-    if isinstance(error, errors.OptimizerError):
+    if isinstance(error, errors.OptimizerError | errors.WasteError):
         return Reason(ReasonCode.FAILED, one_line(str(error)))
     if isinstance(error, errors.DivergedError):
         return Reason(ReasonCode.DIVERGED, one_line(str(error)))

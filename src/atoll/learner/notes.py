@@ -30,7 +30,10 @@ def note(text: str, about: Topic = "") -> None:
 
 
 def note_waste(text: str) -> None:
-    """Report a mistake that wastes or spoils this learner's work. The status shows it until the learner ends."""
+    """Report that a command of the run's owner has not taken effect here. The status shows it until the learner ends.
+
+    A stop would let one command end every site. For a certain mistake of the script, raise WasteError instead.
+    """
     note(text, WASTED)
 
 

@@ -10,7 +10,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from atoll.learner.notes import note, note_waste
+from atoll.errors import WasteError
+from atoll.learner.notes import note
+from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 
@@ -26,6 +28,7 @@ class ReferenceModel:
         self._args = trainer.args
         self._precomputed = getattr(trainer.args, "precompute_ref_log_probs", False)
         self._trained = {name: tensor for name, tensor in _parameters(trainer.model).items() if tensor.requires_grad}
+        self._has_adapter = has_peft_adapter(trainer.model)
         self._copies = _copies(trainer, self._trained)
         self._sample_before_join = _sample(self._trained.values()) if self._copies or self._precomputed else []
         self._is_copy = (
@@ -42,11 +45,12 @@ class ReferenceModel:
             self._replace_reference(file)
 
     def _replace_reference(self, file: Path) -> None:
-        """Copy the model's weights into the reference, and save them to `file`. Only warn if that is impossible."""
+        """Copy the model's weights into the reference, and save them to `file`. Stop if that is impossible."""
         is_sharded = any(_local(tensor) is not tensor for tensor in self._trained.values())
         if self._precomputed or is_sharded:
-            note_waste(f"the run starts from other weights than the script, so the reference is stale; {REMEDY}")
-            return
+            if self._is_fresh_adapter():
+                return
+            raise WasteError(f"the run starts from other weights than the script, so the reference is stale; {REMEDY}")
         self._load(self._trained)
         # Learners that restart or join late need this file, because the run has newer weights by then.
         if self._args.should_save:
@@ -57,6 +61,14 @@ class ReferenceModel:
             "the run starts from other weights than the script, so they replaced the reference model; learners that "
             f"join later need a copy of {file}, or else {REMEDY}"
         )
+
+    def _is_fresh_adapter(self) -> bool:
+        """Return whether the run's adapter may still have no effect, so that its other seed changes no output.
+
+        A fresh adapter has one random factor and one that is zero, such as LoRA's A and B.
+        """
+        local_tensors = (_local(tensor) for tensor in self._trained.values())
+        return self._has_adapter and any(not tensor.any() for tensor in local_tensors)
 
     def _load(self, weights: dict[str, Tensor]) -> None:
         for name, copy in self._copies.items():

@@ -100,6 +100,7 @@ class Learner(TorchLearner):
             ConfigError: An argument is invalid.
             DivergedError: The loss is not finite, or 256 steps in a row were skipped.
             OptimizerError: The optimizer updates tensors other than the model's.
+            WasteError: The script wastes its work, as with an optimizer that overwrites the run's updates.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
         if self._has_surplus_batch:

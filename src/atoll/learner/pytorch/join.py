@@ -26,12 +26,12 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import (
     check_model,
     check_optimizers,
+    check_own_weights,
     limit_threads,
     name_of_rank,
     optimizers_of,
     warn_of_environment,
     warn_of_local_state,
-    warn_of_optimizers,
 )
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
@@ -143,6 +143,7 @@ def join(
 
     Raises:
         ConfigError: An argument cannot work.
+        WasteError: The optimizer would overwrite the run's updates.
         JoinError: The run cannot be joined.
         RunOverError: The run has ended. Uncaught, this ends the script with status 0.
     """
@@ -204,6 +205,8 @@ def _check_and_wrap_model(
     _check_not_joined(model)
     optimizers = optimizers_of(optimizer)
     check_optimizers(model, optimizers)
+    if not is_off():
+        check_own_weights(optimizers)
     copies_setting()  # This raises an error for a wrong value before anything is started.
     if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
@@ -213,7 +216,6 @@ def _check_and_wrap_model(
     if leads:
         warn_of_environment()
         warn_of_local_state(model, local.specs)
-        warn_of_optimizers(optimizers)
         warn_of_unknown_decay(optimizers)
         warn_of_lr_in_tensor(optimizers)
     return local

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import signal
 import threading
@@ -11,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.errors import OptimizerError, RunError
+from atoll.errors import OptimizerError, RunError, WasteError
 from atoll.learner.join import dtypes_of_layers
 from atoll.learner.process.signals import DeferredInterrupt
 from atoll.learner.pytorch.checks.model_monitor import CHECK_EVERY_STEPS, ModelMonitor
@@ -20,8 +21,8 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
 
 
-def attached(model: nn.Module) -> ModelMonitor:
-    return ModelMonitor(model, make_layout(specs_of(model), 1))
+def attached(model: nn.Module, *optimizers: torch.optim.Optimizer) -> ModelMonitor:
+    return ModelMonitor(model, make_layout(specs_of(model), 1), optimizers)
 
 
 def said(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -156,17 +157,15 @@ def add_module(model: nn.Sequential) -> None:
     (untie, "'1.weight' was tied to another parameter"),
     (tie, "'0.weight', '2.weight' became one parameter"),
 ])  # fmt: skip
-def test_changes_of_structure_after_join__are_said_once(change, words, caplog) -> None:
+def test_changes_of_structure_after_join__stop_the_site(change, words, caplog) -> None:
     model = nn.Sequential(*(nn.Linear(2, 2, bias=False) for _ in range(3)))
     model[1].weight = model[0].weight
     watch = attached(model)
     watch.after_step(0)
     assert not said(caplog)
     change(model)
-    for step in range(3 * CHECK_EVERY_STEPS):
-        watch.after_step(step)
-    (told,) = said(caplog)
-    assert words in told
+    with pytest.raises(WasteError, match=words):
+        watch.after_step(CHECK_EVERY_STEPS)
 
 
 @pytest.mark.parametrize("make", [
@@ -196,26 +195,26 @@ def test_optimizers_that_step_the_model_s_own_weights__raise_no_alarm(make, size
     assert not said(caplog)
 
 
-def test_optimizer_with_weights_of_its_own__is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_optimizer_with_weights_of_its_own__stops_the_site(dtype: torch.dtype) -> None:
     torch.manual_seed(0)
-    model = nn.Linear(16, 16)
-    watch = attached(model)
-    master = model.weight.detach().clone()
+    model = nn.Linear(16, 16, dtype=dtype)
+    optimizer = OwnSGD(model.parameters())
+    watch = attached(model, optimizer)
+    master = model.weight.detach().float().clone()
+    optimizer.state[model.weight]["master"] = master
 
-    def apply() -> None:
-        with torch.no_grad():
-            model.weight.add_(0.1 * torch.randn(16, 16))
+    def train() -> None:
+        for step in range(UPDATES_UNDONE_MAX + 5):
+            master.add_(0.001 * torch.randn(16, 16))
+            model.weight.data.copy_(master)
+            watch.after_step(step)
+            watch.updates.before_update(0)
+            model.weight.data.add_(0.1 * torch.randn(16, 16))
+            watch.updates.after_update(0)
 
-    for step in range(UPDATES_UNDONE_MAX + 5):
-        master += 0.001 * torch.randn(16, 16)
-        with torch.no_grad():
-            model.weight.copy_(master)
-        watch.after_step(step)
-        watch.updates.before_update(0)
-        apply()
-        watch.updates.after_update(0)
-    [line] = said(caplog)
-    assert "overwrites merged updates" in line
+    with pytest.raises(WasteError, match="overwrites merged updates"):
+        train()
 
 
 class OwnSGD(torch.optim.SGD):
@@ -223,23 +222,33 @@ class OwnSGD(torch.optim.SGD):
 
 
 @pytest.mark.parametrize(
-    ("kind", "steps_a_copy", "warnings"),
-    [(torch.optim.SGD, False, 0), (torch.optim.AdamW, False, 0), (torch.optim.SGD, True, 1), (OwnSGD, False, 1)],
+    ("kind", "copy", "stops"),
+    [
+        (torch.optim.SGD, "in its state", False),
+        (torch.optim.AdamW, "in its state", False),
+        (torch.optim.SGD, "stepped", True),
+        (OwnSGD, "in its state", True),
+        (OwnSGD, "none", False),
+    ],
 )
-def test_steps_that_undo_updates__are_suspect_only_if_the_optimizer_can_have_weights(
-    caplog: pytest.LogCaptureFixture, kind: type[torch.optim.Optimizer], steps_a_copy: bool, warnings: int
+def test_steps_that_undo_updates__stop_the_site_only_if_the_optimizer_has_weights(
+    caplog: pytest.LogCaptureFixture, kind: type[torch.optim.Optimizer], copy: str, stops: bool
 ) -> None:
-    watch = attached(model := nn.Linear(16, 16))
+    model = nn.Linear(16, 16)
     valley = model.weight.detach().clone()
-    optimizer = kind([valley] if steps_a_copy else model.parameters(), lr=0.1)
-    for step in range(UPDATES_UNDONE_MAX + 5):
-        optimizer.step()
-        model.weight.data.copy_(valley)
-        watch.after_step(step)
-        watch.updates.before_update(0)
-        model.weight.data.add_(0.1)
-        watch.updates.after_update(0)
-    assert len(said(caplog)) == warnings
+    optimizer = kind([valley, *model.parameters()] if copy == "stepped" else model.parameters(), lr=0.1)
+    if copy == "in its state":
+        optimizer.state[model.weight]["copy"] = valley
+    watch = attached(model, optimizer)
+    with pytest.raises(WasteError) if stops else contextlib.nullcontext():
+        for step in range(UPDATES_UNDONE_MAX + 5):
+            optimizer.step()
+            model.weight.data.copy_(valley)
+            watch.after_step(step)
+            watch.updates.before_update(0)
+            model.weight.data.add_(0.1)
+            watch.updates.after_update(0)
+    assert not said(caplog)
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from atoll.errors import WasteError
 from atoll.learner.pytorch.checks.optimizer_weights import LAST_STEP, OptimizerWeights
 
 
@@ -47,9 +48,38 @@ def train(make: Callable[[Any], Any], caplog: pytest.LogCaptureFixture) -> list[
 
 
 @pytest.mark.parametrize("in_state", [False, True])
-def test_lookahead__is_said_once(in_state: bool, caplog: pytest.LogCaptureFixture) -> None:
-    [line] = train(lambda p: Lookahead(torch.optim.SGD(p, lr=0.1), in_state=in_state), caplog)
-    assert "keeps weights of its own" in line
+def test_lookahead__stops_the_site(in_state: bool, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(WasteError, match="keeps weights of its own"):
+        train(lambda p: Lookahead(torch.optim.SGD(p, lr=0.1), in_state=in_state), caplog)
+
+
+class RemembersWeights(torch.optim.SGD):
+    """Keeps the weights from before its step, and skips every fifth step, as after an overflow."""
+
+    steps = 0
+
+    def step(self) -> None:
+        [parameter] = self.param_groups[0]["params"]
+        self.state[parameter].setdefault("previous", torch.empty_like(parameter)).copy_(parameter.detach())
+        self.steps += 1
+        if self.steps % 5:
+            super().step()
+
+
+def test_an_update_of_the_run_before_a_skipped_step__raises_no_alarm() -> None:
+    weight = nn.Parameter(torch.randn(8, 8))
+    optimizer = RemembersWeights([weight], lr=0.1)
+    watch = OptimizerWeights([optimizer])
+    for _ in range(LAST_STEP):
+        weight.grad = torch.randn(8, 8)
+        optimizer.step()
+        watch.after_step()
+        weight.data.add_(0.1)
+        watch.after_update()
+
+
+def test_a_copy_that_equals_the_weights_after_a_skipped_step__raises_no_alarm(caplog) -> None:
+    assert not train(lambda p: RemembersWeights(p, lr=0.1), caplog)
 
 
 @pytest.mark.parametrize("kind", ["SGD", "AdamW", "Adadelta", "Adagrad", "Adamax", "ASGD", "NAdam", "Rprop", "RMSprop"])

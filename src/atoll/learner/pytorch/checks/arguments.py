@@ -13,11 +13,11 @@ import torch
 from torch import Tensor, nn
 
 from atoll.common.cores import usable_cores
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, WasteError
 from atoll.learner.join import check_framework, has_lora
-from atoll.learner.notes import note_local_state, note_waste
+from atoll.learner.notes import note_local_state
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
-from atoll.learner.pytorch.optim.optimizers import tensors_in
+from atoll.learner.pytorch.optim.optimizers import tensors_in, unwrapped
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.tensors.layout import DTYPES, TensorSpec
@@ -227,14 +227,13 @@ def _check_masters(model: nn.Module) -> None:
             )
 
 
-def warn_of_optimizers(optimizers: list[Any]) -> None:
-    """Warn about an optimizer that has weights of its own, which updates of the run do not reach."""
-    for optimizer in optimizers:
+def check_own_weights(optimizers: list[Any]) -> None:
+    """Raise WasteError for a Schedule-Free optimizer, whose steps pull the model back to weights of its own."""
+    for optimizer in map(unwrapped, optimizers):
         if "ScheduleFree" in type(optimizer).__name__:
-            note_waste(
+            raise WasteError(
                 f"{type(optimizer).__name__} keeps a second copy of the weights, which the other learners' work does "
-                "not reach: do not call optimizer.eval() in this run, and evaluate the run's model file; or use AdamW "
-                "with a schedule"
+                "not reach; use AdamW with a schedule"
             )
 
 

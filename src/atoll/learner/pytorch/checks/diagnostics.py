@@ -95,6 +95,7 @@ class Diagnostics:
             self._monitor(lambda check: check.updates.before_update(fragment))
         write()
         self._monitor(lambda check: check.updates.after_update(fragment))
+        self._optimizer(OptimizerWeights.after_update)
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the checksums that the syncer compares between learners."""

@@ -1,4 +1,4 @@
-"""Warns when the model or the optimizer changed between steps in a way that breaks the run."""
+"""Stops the site when the model or the optimizer changed between steps in a way that breaks the run."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from atoll.errors import ConfigError, OptimizerError
+from atoll.errors import ConfigError, OptimizerError, WasteError
 from atoll.learner.join import dtypes_of_layers, warn_of_coarse_dtypes
-from atoll.learner.notes import note_waste
+from atoll.learner.notes import note
 from atoll.learner.pytorch.checks.undone_updates import UndoneUpdates
 from atoll.learner.pytorch.names import ModelTensors, identity_of
 from atoll.learner.pytorch.optim.optimizers import innermost, tensors_in
@@ -44,8 +44,8 @@ class ModelMonitor:
         self._embeddings = {name for spec in specs if spec.embedding for name in (spec.name, *spec.aliases)}
         self._frozen: dict[str, Tensor] = {}
         """Parameters that were frozen at the last check, and that no optimizer has trained since."""
-        self._warned: set[str] = set()
-        self.updates = UndoneUpdates(model, layout, has_masters=self._has_masters)
+        self._has_warned_of_frozen = False
+        self.updates = UndoneUpdates(model, layout, optimizers, has_masters=self._has_masters)
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
 
     def after_step(self, step: int) -> None:
@@ -132,15 +132,16 @@ class ModelMonitor:
         still_frozen = sorted(self._frozen.keys() - trainable.keys())
         frozen_now = self._trainable_at_join - trainable.keys()
         self._frozen = {name: self._tensors[name] for name in frozen_now if name in self._tensors}
-        if still_frozen:
-            self._warn_once(
-                "frozen",
+        if still_frozen and not self._has_warned_of_frozen:
+            self._has_warned_of_frozen = True
+            # No work is lost, and a script may freeze layers on purpose. So this is no reason to stop.
+            note(
                 f"{_quote(still_frozen)} was frozen after atoll.join: it is still exchanged, and changes with every "
-                "update",
+                "update"
             )
 
     def _check_ties(self, identities: dict[str, Hashable]) -> None:
-        """Warn about parameters that were tied or untied after joining."""
+        """Raise WasteError for parameters that were tied or untied after joining."""
         untied = sorted(
             alias
             for alias, name in self._tied.items()
@@ -150,22 +151,15 @@ class ModelMonitor:
         name_counts = Counter(identities[name] for name in exchanged)
         newly_tied = sorted(name for name in exchanged if name_counts[identities[name]] > 1)
         if untied:
-            self._warn_once(
-                "untied",
+            raise WasteError(
                 f"{_quote(untied)} was tied to another parameter at atoll.join and is not any more: it is not "
-                "exchanged, and the merged model has it tied; join again with the model as it is now",
+                "exchanged, and the merged model has it tied; start a new run with the model as it is now"
             )
         if newly_tied:
-            self._warn_once(
-                "tied",
+            raise WasteError(
                 f"{_quote(newly_tied)} became one parameter after atoll.join: the run holds them apart, and each "
-                "update of one overwrites the other; join again with the model as it is now",
+                "update of one overwrites the other; start a new run with the model as it is now"
             )
-
-    def _warn_once(self, topic: str, text: str) -> None:
-        if topic not in self._warned:
-            self._warned.add(topic)
-            note_waste(text)
 
 
 def _is_dtensor(tensor: Tensor | None) -> bool:

@@ -10,10 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from atoll.learner.notes import note_waste
+from atoll.errors import WasteError
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.optim.optimizers import tensors_in
+from atoll.learner.pytorch.parallel.local_tensors import local_of
 
 FIRST_STEP = 12
 """First step that is watched. Optimizers have created their state by then."""
@@ -24,14 +25,17 @@ VALUES = 256
 class OptimizerWeights:
     """Compares the largest parameter with the optimizer's other tensors of its shape.
 
-    If such a tensor first differs from the parameter and later equals it, it was written into the model. Harmless state
-    does neither: a momentum is never equal, and the average of torch's ASGD is equal from the start.
+    If such a tensor first differs from the parameter, and equals it after a step that has moved the parameter, it was
+    written into the model. Harmless state does not: a momentum is never equal, the average of torch's ASGD is equal
+    from the start, and a copy of the previous weights is equal only after a skipped step.
     """
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
         self._optimizers = list(optimizers)
         self._steps = 0
         self._parameter: Tensor | None = None
+        self._previous: Tensor | None = None
+        """A sample of the parameter after the previous step or update."""
         self._candidates: list[weakref.ref[Tensor]] = []
         self._comparisons: deque[tuple[int, AsyncHostCopy]] = deque()
         self._differed: set[int] = set()
@@ -44,15 +48,30 @@ class OptimizerWeights:
         self._steps += 1
         if self._steps == FIRST_STEP:
             self._find_candidates()
-        for index, other in enumerate(self._candidates):
-            tensor = other()
-            if self._parameter is not None and tensor is not None:
-                self._comparisons.append((index, AsyncHostCopy(_equal(tensor, self._parameter))))
+        if self._parameter is not None and self._candidates:
+            self._compare(sample(self._parameter, VALUES).clone())
         while self._comparisons and self._comparisons[0][1].ready:
             index, comparison = self._comparisons.popleft()
-            self._record_comparison(index, equal=bool(comparison.get()))
+            is_equal, has_moved = comparison.get().tolist()
+            self._record_comparison(index, is_equal=bool(is_equal), has_moved=bool(has_moved))
         if self._steps > LAST_STEP:
             self._end()
+
+    def after_update(self) -> None:
+        """Sample the parameter again, so that an update of the run does not count as the optimizer's move."""
+        if self._parameter is not None and self._candidates:
+            self._previous = sample(self._parameter, VALUES).clone()
+
+    def _compare(self, values: Tensor) -> None:
+        """Compare each candidate with a sample of the parameter. The results are tensors, so that nothing waits."""
+        assert self._parameter is not None
+        has_moved = (values != (values if self._previous is None else self._previous)).any()
+        self._previous = values
+        for index, other in enumerate(self._candidates):
+            tensor = other()
+            if tensor is not None:
+                is_equal = _equal(tensor, self._parameter)
+                self._comparisons.append((index, AsyncHostCopy(torch.stack([is_equal, has_moved]))))
 
     def _find_candidates(self) -> None:
         """Choose the largest parameter, and collect the optimizer's other tensors of the same shape."""
@@ -68,16 +87,15 @@ class OptimizerWeights:
             if is_alike and tensor.data_ptr() not in parameter_addresses:
                 self._candidates.append(weakref.ref(tensor))
 
-    def _record_comparison(self, index: int, *, equal: bool) -> None:
-        if not equal:
+    def _record_comparison(self, index: int, *, is_equal: bool, has_moved: bool) -> None:
+        if not is_equal:
             self._differed.add(index)
-        elif index in self._differed:
-            note_waste(
+        elif has_moved and index in self._differed:
+            raise WasteError(
                 "the optimizer keeps weights of its own and writes them into the model every few steps, as Lookahead "
                 "does: this overwrites part of the merged updates, and mixes in this learner's first weights; use "
                 "the optimizer inside it"
             )
-            self._end()
 
     def _end(self) -> None:
         self._steps = LAST_STEP + 1
@@ -85,6 +103,18 @@ class OptimizerWeights:
         self._parameter = None
         self._candidates = []
         self._comparisons.clear()
+
+
+def holds_copy(optimizers: Sequence[Any], parameter: Tensor) -> bool:
+    """Return whether an optimizer has another tensor with the parameter's present values. This waits for the device."""
+    own = local_of(parameter)
+    values = sample(own, VALUES).cpu()
+    for held in map(local_of, _find_tensors(optimizers, set())):
+        is_other = _is_plain(held) and held.numel() == own.numel() and held.data_ptr() != own.data_ptr()
+        # The tolerance allows for any way of rounding master weights to the parameter's dtype.
+        if is_other and torch.allclose(sample(held, VALUES).cpu(), values, rtol=torch.finfo(own.dtype).eps):
+            return True
+    return False
 
 
 def _is_plain(tensor: Tensor) -> bool:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from atoll.learner.notes import note_waste
+from atoll.errors import WasteError
+from atoll.learner.pytorch.checks.optimizer_weights import holds_copy
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import ModelTensors
@@ -18,8 +20,8 @@ from atoll.tensors.layout import Fragment, Layout
 
 SAMPLE_VALUES = 64
 UPDATES_WATCHED = 50
-UPDATES_UNDONE_MAX = 3
-"""Undone updates in a row that cause the warning."""
+UPDATES_UNDONE_MAX = 8
+"""Undone updates in a row that stop the site. Fewer may be steps back after an outer step has overshot."""
 NEAR = 0.5
 """Two samples count as close if their distance is below this share of the update's norm."""
 
@@ -33,10 +35,12 @@ class _SampledUpdate(NamedTuple):
 class UndoneUpdates:
     """Samples a fragment before an update, after it, and after the next optimizer step.
 
-    The update was undone if the third sample is close to the first, and far from the second.
+    The update was undone if the third sample is close to the first, and far from the second. A large honest step
+    can look the same, so the site stops only if the optimizer also holds a copy of the sampled parameter.
     """
 
-    def __init__(self, model: nn.Module, layout: Layout, *, has_masters: bool) -> None:
+    def __init__(self, model: nn.Module, layout: Layout, optimizers: Sequence[Any], *, has_masters: bool) -> None:
+        self._optimizers = optimizers
         self._model = model
         self._tensors = ModelTensors(model)
         self._sampled_names = [_largest_parameter(fragment) for fragment in layout.fragments]
@@ -49,7 +53,6 @@ class UndoneUpdates:
         """Updates with their sample after the next step, which may still be on its way to the host."""
         self._updates = 0
         self._undone_in_a_row = 0
-        self._has_warned = False
 
     def classify(self, optimizer: torch.optim.Optimizer) -> None:
         """Record the kind of an optimizer that is about to step."""
@@ -92,7 +95,7 @@ class UndoneUpdates:
         return AsyncHostCopy(sample(local_of(tensor), SAMPLE_VALUES))
 
     def _compare(self, update: _SampledUpdate, stepped: AsyncHostCopy) -> None:
-        """Check whether the optimizer's step has undone an update, and warn after several such steps in a row."""
+        """Check whether the optimizer's step has undone an update, and stop after many such steps in a row."""
         before = update.before.get()
         after = update.after.get()
         now = stepped.get()
@@ -104,13 +107,16 @@ class UndoneUpdates:
         radius = NEAR * float((after - before).norm())
         is_undone = float((now - before).norm()) < radius < float((now - after).norm())
         self._undone_in_a_row = self._undone_in_a_row + 1 if is_undone else 0
-        if self._undone_in_a_row == UPDATES_UNDONE_MAX and not self._has_warned:
-            self._has_warned = True
-            note_waste(
+        if self._undone_in_a_row >= UPDATES_UNDONE_MAX and self._is_copied(update.fragment):
+            raise WasteError(
                 "the optimizer overwrites merged updates: it keeps a copy of the weights of its own (master "
                 "weights) and writes it back, so this learner drifts away from the others; use one that steps the "
                 "model's own parameters"
             )
+
+    def _is_copied(self, fragment: int) -> bool:
+        name = self._sampled_names[fragment]
+        return name is not None and holds_copy(self._optimizers, self._tensors[name])
 
 
 def _largest_parameter(fragment: Fragment) -> str | None:

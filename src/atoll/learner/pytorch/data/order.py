@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 from atoll.learner.data.division import Division
 from atoll.learner.data.leases import Leases
-from atoll.learner.notes import note_waste
+from atoll.learner.notes import note
 from atoll.learner.pytorch.data.samplers import is_stream, rows_of
 from atoll.learner.pytorch.data.strategies import (
     UNDIVIDED,
@@ -122,7 +122,7 @@ class DataOrder:
         if may_share and rows_of(request.loader) and not is_validation:
             return self._leased_rows.batches(request)
         if may_share and self._epochs() and not self.batch_count:
-            note_waste(UNDIVIDED)
+            note(UNDIVIDED)
         return self._own_order.batches(request)
 
     def _count(self, counted: CountedBatch) -> None:

@@ -17,7 +17,7 @@ from atoll.learner.data.division import Division
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
-from atoll.learner.notes import inform, note_waste
+from atoll.learner.notes import inform, note
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.learner.pytorch.data.numbered_stream import NumberedStream, check_ranks_differ, first_window, peek
 from atoll.learner.pytorch.data.own_generators import OwnGenerators, rank_seeds_of
@@ -135,7 +135,7 @@ class Streams:
         if web_shuffles(dataset):  # Batch numbers mean nothing in a random order.
             reorder_web(dataset, self._seeds.draw())
             if is_shared and request.by != "seed":
-                note_waste(UNDIVIDED)
+                note(UNDIVIDED)
         elif is_shared and not is_validation and not is_own_generator:
             return self._open_unknown(request)
         return RepeatedStream(loader, self._seeds.draw() % EPOCH_SEEDS, by_epoch=request.by_epoch)

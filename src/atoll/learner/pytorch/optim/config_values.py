@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from atoll.learner.notes import note_waste
+from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped, with_hooks
 from atoll.learner.pytorch.optim.state_origin import CurrentStage, StateOrigin, read_origin
 
@@ -57,7 +57,7 @@ class ConfigValues:
 
     def _restore_optimizer(self, optimizer: Any) -> None:
         if self._loads is None and optimizer.state:
-            note_waste(
+            note(
                 "the run's recipe may have changed, but this script's checkpoint has replaced its hyperparameters; "
                 "start it with `atoll run`, or load the optimizer after atoll.join"
             )

@@ -15,7 +15,7 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 
-from atoll.learner.notes import note_waste
+from atoll.learner.notes import note
 from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.parallel import zero
@@ -116,7 +116,7 @@ def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
     for optimizer in with_hooks(optimizers):
         decaying = (group for group in optimizer.param_groups if _number(group.get("weight_decay")))
         if any(is_decoupled(optimizer, group) is None for group in decaying):
-            note_waste(
+            note(
                 f"merges may amplify the weight decay of {type(optimizer).__name__}. If it multiplies weights by "
                 f'1 - lr * weight_decay, set group["{DECLARATION}"] = True in each such parameter group, and False in '
                 "the others"

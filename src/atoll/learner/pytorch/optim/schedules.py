@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialL
 
 from atoll.errors import ConfigError
 from atoll.learner.driver import BoundaryStatus
-from atoll.learner.notes import note, note_waste
+from atoll.learner.notes import note
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped
 from atoll.learner.pytorch.parallel import zero
@@ -294,7 +294,7 @@ class Schedules:
 
     def _warn_if_unfollowed(self) -> None:
         if self._has_unfollowed_scheduler:
-            note_waste(
-                "the learning rate scheduler counts only this learner's steps, so it will not end with the run; pass "
+            note(
+                "the learning rate scheduler does not follow the run; if it counts this learner's steps, pass "
                 "scheduler=... to atoll.join, or compute the learning rate from learner.progress"
             )
