@@ -66,7 +66,7 @@ class Learner(TorchLearner):
         self._adjust_hyperparameters()
         script_values = ScriptValues(local.optimizers, self._decay.names)
         rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to, script_values.add_to))
-        local.diagnostics.after_join(self.progress)
+        local.diagnostics.after_join(local.backend.tensors.tensor(spec.name) for spec in local.specs)
 
     @property
     def lr_factor(self) -> float:
@@ -111,7 +111,7 @@ class Learner(TorchLearner):
             if not self._optimizer_steps.ends_step(skipped=skipped):
                 self.accumulate(tokens, loss, metrics)
                 return True
-            self._local.diagnostics.after_optimizer_step(self.steps)
+            self._local.diagnostics.after_optimizer_step(self.steps, self.progress)
         if self._local.backend.gpu_copies is not None:
             self._local.backend.gpu_copies.after_step()
         decay = self._decay.take(self._hyperparameters.step_decay_factor)

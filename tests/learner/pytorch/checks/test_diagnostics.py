@@ -38,7 +38,7 @@ def test_check_that_crashes__is_switched_off_with_one_warning(method: str, caplo
         checks = diagnostics.Diagnostics(backend, make_layout(backend.specs(), 1), [], leads=True)
         for step in range(3):
             checks.after_batch()
-            checks.after_optimizer_step(step)
+            checks.after_optimizer_step(step, 0.0)
             checks.watch_update(0, write)
             checks.add_to(Report(Counters()))
         checks.close()

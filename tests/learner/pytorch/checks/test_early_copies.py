@@ -1,7 +1,8 @@
-"""A moving average that a script made before `join` gets a warning. No copy is ever changed."""
+"""A moving average that a script made before `join` stops the site if it would end wrong. No copy is ever changed."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import threading
 import weakref
@@ -14,9 +15,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from atoll.learner.pytorch.checks.early_copies import CHECK_EVERY_STEPS, FROZEN_STEPS, EarlyCopies
+from atoll.errors import WasteError
+from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 
-WARNING = "a moving average that the script made before atoll.join"
+STOP = "a moving average that the script made before atoll.join.*create it after join"
+STEPS = 400
 
 
 def network(seed: int) -> nn.Sequential:
@@ -26,11 +29,17 @@ def network(seed: int) -> nn.Sequential:
     return model
 
 
-def join(model: nn.Module, trained: nn.Module, *, at_the_start: bool = False) -> EarlyCopies:
+def join(model: nn.Module, trained: nn.Module) -> EarlyCopies:
     copies = EarlyCopies(model)
     trained.load_state_dict(network(1).state_dict())
-    copies.after_join(at_the_start=at_the_start)
+    copies.after_join()
     return copies
+
+
+def train(copies: EarlyCopies, update: Callable[[int], None], steps: int = STEPS) -> None:
+    for step in range(steps):
+        update(step)
+        copies.after_step(step, step / steps)
 
 
 def tensors_of(kept: Any) -> list[Tensor]:
@@ -61,47 +70,80 @@ def distance(kept: list[Tensor], model: nn.Module) -> float:
     ids=["module", "wrapped", "other dtype", "part", "list", "state"],
 )
 @pytest.mark.parametrize("delay", [0, 50])
-def test_a_moving_average__gets_one_warning__and_is_not_changed(make: Callable[[Any], Any], delay: int, caplog) -> None:
+def test_a_slow_average__stops_the_site__and_is_not_changed(make: Callable[[Any], Any], delay: int) -> None:
     model = network(0)
     container = make(model)
     kept = tensors_of(container)
+    expected = [tensor.detach().clone() for tensor in kept]
+
+    def update(step: int) -> None:
+        for tensors in (kept, expected):
+            follow(tensors, model, 0.001 * (step > delay))
+
+    with pytest.raises(WasteError, match=STOP):
+        train(join(model, model), update)
+    torch.testing.assert_close(kept, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("rate", "period", "steps", "stops"),
+    [
+        (0.1, 1, STEPS, False),
+        (0.003, 1, STEPS, True),
+        (0.003, 1, 10 * STEPS, False),
+        (0.3, 25, STEPS, False),
+        (0.03, 25, STEPS, True),
+    ],
+)
+def test_an_average__stops_the_site_only_if_it_would_end_wrong(rate, period: int, steps: int, stops: bool) -> None:
+    average = copy.deepcopy(model := network(0))
+
+    def update(step: int) -> None:
+        for parameter in model.parameters():
+            parameter.data.add_(0.002 * torch.randn_like(parameter))
+        follow(tensors_of(average), model, rate * (step % period == 0))
+
+    with pytest.raises(WasteError, match=STOP) if stops else contextlib.nullcontext():
+        train(join(model, model), update, steps)
+
+
+def test_an_average_of_nearly_the_runs_weights__as_after_a_restart__trains_on() -> None:
+    model = network(1)
+    for parameter in model.parameters():
+        parameter.data.mul_(1.03)
+    average = copy.deepcopy(model)
+    train(join(model, model), lambda _: follow(tensors_of(average), model, 0.001))
+
+
+def test_an_average_that_is_loaded_after_join__trains_on() -> None:
+    average = copy.deepcopy(model := network(0))
     copies = join(model, model)
-    for step in range(1, delay + 3 * CHECK_EVERY_STEPS):
-        follow(kept, model, 0.001 * (step > delay))
-        before = [tensor.clone() for tensor in kept]
-        copies.after_step(step)
-        torch.testing.assert_close(kept, before, rtol=0, atol=0)
-    assert caplog.text.count(WARNING) == 1
-    assert "create it after join" in caplog.text
+    average.load_state_dict(network(2).state_dict())
+    train(copies, lambda _: follow(tensors_of(average), model, 0.001))
 
 
-def test_a_moving_average_inside_the_model(caplog) -> None:
+@pytest.mark.parametrize("is_exchanged", [False, True])
+def test_an_average_inside_the_model__stops_the_site_unless_the_run_has_replaced_it(is_exchanged: bool) -> None:
     model = nn.ModuleDict({"net": (net := network(0)), "ema": copy.deepcopy(net).requires_grad_(False)})
-    copies = join(model, net)
-    follow(tensors_of(model.ema), net, 0.01)
-    copies.after_step(0)
-    assert WARNING in caplog.text
+    copies = EarlyCopies(model)
+    net.load_state_dict(network(1).state_dict())
+    copies.after_join((model if is_exchanged else net).parameters())
+    with contextlib.nullcontext() if is_exchanged else pytest.raises(WasteError, match=STOP):
+        train(copies, lambda _: follow(tensors_of(model.ema), net, 0.001))
 
 
-def test_pytorchs_own_average__starts_from_the_runs_weights__and_gets_no_warning(caplog) -> None:
+def test_pytorchs_own_average__starts_from_the_runs_weights__and_trains_on() -> None:
     model = network(0)
     average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.999))
-    copies = join(model, model)
-    for step in range(1, 3 * CHECK_EVERY_STEPS):
-        average.update_parameters(model)
-        copies.after_step(step)
+    train(join(model, model), lambda _: average.update_parameters(model))
     assert distance(tensors_of(average), model) < 1e-6
-    assert WARNING not in caplog.text
 
 
-@pytest.mark.parametrize("at_the_start", [False, True])
-def test_a_reference__keeps_its_weights__and_is_reported_if_the_run_starts_from_others(at_the_start, caplog) -> None:
-    reference = copy.deepcopy(model := network(0))
-    copies = join(model, model, at_the_start=at_the_start)
-    for step in range(2 * FROZEN_STEPS):
-        copies.after_step(step)
-    assert distance(tensors_of(reference), network(0)) == 0
-    assert caplog.text.count("has not received the run's weights") == at_the_start
+def test_a_copy_that_never_moves__keeps_its_weights__and_raises_no_alarm(caplog) -> None:
+    unused = copy.deepcopy(model := network(0))
+    train(join(model, model), lambda _: None)
+    assert distance(tensors_of(unused), network(0)) == 0
+    assert not caplog.text
 
 
 def test_a_copy_that_the_script_drops__is_freed() -> None:
@@ -109,11 +151,11 @@ def test_a_copy_that_the_script_drops__is_freed() -> None:
     copies = join(model, model)
     weight = weakref.ref(kept[0].weight)
     del kept
-    copies.after_step(0)
+    copies.after_step(0, 0.0)
     assert weight() is None
 
 
-def test_other_tensors__get_no_warning__and_are_not_changed(caplog) -> None:
+def test_other_tensors__raise_no_alarm__and_are_not_changed() -> None:
     model = network(0)
     twin, best, cast, norm = *(copy.deepcopy(model) for _ in range(3)), nn.BatchNorm1d(8)
     copies = join(model, model)
@@ -123,9 +165,8 @@ def test_other_tensors__get_no_warning__and_are_not_changed(caplog) -> None:
         for each in (*twin.parameters(), *norm.parameters()):
             each += 0.01
     before = copy.deepcopy(others := [each.detach() for part in (twin, best, cast, norm) for each in part.parameters()])
-    copies.after_step(0)
+    train(copies, lambda _: None)
     torch.testing.assert_close(others, before, rtol=0, atol=0)
-    assert WARNING not in caplog.text
 
 
 def test_scan__does_not_disturb_a_thread_that_is_building_a_tuple(monkeypatch: pytest.MonkeyPatch) -> None:

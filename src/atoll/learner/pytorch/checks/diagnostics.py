@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
+
+from torch import Tensor
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.backend import TorchBackend
@@ -72,9 +74,9 @@ class Diagnostics:
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
         self._batches = Guarded("identical batches", lambda: FirstBatches(model), enabled=self._may_sample)
 
-    def after_join(self, progress: float) -> None:
-        """Record that the model holds the run's parameters."""
-        self._copies(lambda check: check.after_join(at_the_start=progress == 0))
+    def after_join(self, exchanged: Iterable[Tensor]) -> None:
+        """Record that these tensors of the model hold the run's values."""
+        self._copies(lambda check: check.after_join(exchanged))
 
     def after_batch(self, *, is_divided: bool = False) -> None:
         """Run the checks of a batch. If the syncer divides the data, the check for identical batches is not needed."""
@@ -83,11 +85,11 @@ class Diagnostics:
         self._batches(FirstBatches.after_batch)
         self._frozen(FrozenChecksums.after_batch)
 
-    def after_optimizer_step(self, step: int) -> None:
+    def after_optimizer_step(self, step: int, progress: float) -> None:
         """Run the checks of an optimizer step."""
         self._optimizer(OptimizerWeights.after_step)
         self._monitor(lambda check: check.after_step(step))
-        self._copies(lambda check: check.after_step(step))
+        self._copies(lambda check: check.after_step(step, progress))
 
     def watch_update(self, fragment: int, write: Callable[[], None]) -> None:
         """Call `write`, which updates a fragment. Sample the fragment before and after, to detect an undone update."""

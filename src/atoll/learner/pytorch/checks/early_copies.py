@@ -1,7 +1,7 @@
-"""Finds copies of the weights that a script made before `atoll.join`, and warns about them. It changes no tensor.
+"""Stops a site whose moving average was made before `atoll.join`, and would end wrong. It changes no tensor.
 
-A moving average of the replaced weights pulls toward them for a long time. A reference model looks the same at first,
-so a copy counts as a moving average only once the script moves it toward the model.
+A moving average of the replaced weights pulls toward them for a long time. A reference model or an unused copy looks
+the same at first, so a copy counts as a moving average only once the script keeps moving it toward the model.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import gc
 import operator
 import sys
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, compress, repeat, starmap
@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from atoll.learner.notes import note
+from atoll.errors import WasteError
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import has_address
@@ -29,8 +29,13 @@ VALUES = 32
 CHECK_EVERY_STEPS = 4
 COSINE_MIN = 0.9
 """A copy counts as a moving average if its change points toward the model with at least this cosine."""
-FROZEN_STEPS = 128
-"""Steps after which a copy that has not changed is taken for a reference model."""
+ERROR_MAX = 0.05
+"""Error that the replaced weights may leave in an average at the end of the run, relative to the weights' norm."""
+OBSERVED_SHARE = 0.02
+"""Share of the remaining run over which an average's speed is measured."""
+ROUNDING = 2**-7
+"""Relative change that a cast to 16 bits stays below."""
+REMEDY = "create it after join, or in a Trainer's on_train_begin or Lightning's on_train_start"
 Signature = tuple[tuple[int, ...], tuple[float, ...]]
 """A tensor's shape, and some of its values in the precision in which the run sends them."""
 
@@ -49,11 +54,15 @@ class _Copy:
     """The model's tensor from which the probe was made."""
     before: Tensor
     """Values of the probe at the last check."""
+    error: float
+    """Relative error that the replaced weights cause in the probe. Each move toward the model shrinks it."""
+    first_move: tuple[float, float] | None = None
+    """The run's progress and `error` after the first such move."""
     pending: tuple[AsyncHostCopy, AsyncHostCopy] | None = None
     """Samples of the probe and of the model's tensor that are on their way to the host."""
 
-    def check(self) -> bool:
-        """Warn if the copy has turned out to be a moving average. Returns whether it needs no more checks."""
+    def check(self, progress: float) -> bool:
+        """Raise WasteError if the copy is a moving average that ends wrong. Returns whether it needs no more checks."""
         probe = self.probe()
         if probe is None:
             return True
@@ -64,19 +73,36 @@ class _Copy:
             return False
         self.pending = None
         before = self.before
-        now = probe_sample.get()
-        model = model_sample.get()
-        self.before = now
-        if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < COSINE_MIN:
-            return False  # It has not changed, or it was cast or trained.
-        # A copy that has moved most of the way to the model is harmless.
-        is_nearer_to_old_weights = (now - before).norm() < (now - model).norm()
-        if is_nearer_to_old_weights:
-            note(
-                "a moving average that the script made before atoll.join still holds the weights that the run "
-                "replaced; create it after join, or in a Trainer's on_train_begin or Lightning's on_train_start"
+        self.before = probe_sample.get()
+        move = self.before - before
+        gap = model_sample.get() - before
+        if torch.cosine_similarity(move, gap, dim=0, eps=1e-20) < COSINE_MIN:
+            # Only a copy that is unchanged or cast may still become an average. Any other was trained or loaded.
+            return bool(move.norm() > ROUNDING * before.norm())
+        kept_share = 1 - float(move.dot(gap) / gap.dot(gap))
+        if self.first_move is None and kept_share < 1 / 2:
+            return True  # The script has restarted or loaded its average.
+        self.error *= kept_share
+        if self.error <= ERROR_MAX:
+            return True
+        self._check_final_error(progress)
+        return False
+
+    def _check_final_error(self, progress: float) -> None:
+        """Raise WasteError if the error, shrinking as fast as it has so far, outlasts the run."""
+        if self.first_move is None:
+            self.first_move = (progress, self.error)
+        first_progress, first_error = self.first_move
+        observed = progress - first_progress
+        remaining = 1 - progress
+        if observed <= OBSERVED_SHARE * remaining:
+            return
+        final_error = self.error * (self.error / first_error) ** (remaining / observed)
+        if final_error > ERROR_MAX:
+            raise WasteError(
+                "a moving average that the script made before atoll.join holds the weights that the run replaced, and "
+                f"would still be {final_error:.0%} off when the run ends; {REMEDY}"
             )
-        return True
 
 
 class EarlyCopies:
@@ -85,27 +111,23 @@ class EarlyCopies:
     def __init__(self, model: nn.Module) -> None:
         self._found = _CopyFinder(model).find()
         self._copies: list[_Copy] = []
-        self._reports_frozen = False
 
-    def after_join(self, *, at_the_start: bool) -> None:
-        """Watch the copies that now differ from the model. `at_the_start` is True if the run has not trained yet."""
+    def after_join(self, exchanged: Iterable[Tensor] = ()) -> None:
+        """Watch the copies that now differ from the model, except those whose tensors the run has replaced too."""
+        replaced = set(map(_address, exchanged)) if self._found else set()
         for pairs in self._found:
             distances = [_matrix_distance(copy, original) for copy, original in pairs]
-            if any(distances):
-                probe, original = pairs[distances.index(max(distances))]
-                self._copies.append(_Copy(weakref.ref(probe), original, _sample_values(probe).cpu().clone()))
+            probe, original = pairs[distances.index(max(distances))]
+            if any(distances) and _address(probe) not in replaced:
+                values = _sample_values(probe).cpu().clone()
+                norm = max(float(values.norm()), float(_sample_values(original).norm()))
+                self._copies.append(_Copy(weakref.ref(probe), original, values, error=max(distances) / norm))
         self._found = []
-        self._reports_frozen = at_the_start
 
-    def after_step(self, step: int) -> None:
+    def after_step(self, step: int, progress: float) -> None:
         """Check the copies if that is due."""
         if step % CHECK_EVERY_STEPS == 0:
-            self._copies = [copy for copy in self._copies if not copy.check()]
-        if self._copies and self._reports_frozen and step == FROZEN_STEPS:
-            note(
-                "the script copied the model before atoll.join, and that copy has not received the run's "
-                "weights; if it is a reference or a teacher, copy the model after join"
-            )
+            self._copies = [copy for copy in self._copies if not copy.check(progress)]
 
 
 class _CopyFinder:
