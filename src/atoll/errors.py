@@ -148,7 +148,10 @@ class DivergedError(AtollError):
 
 
 class DataKindError(ConfigError):
-    """The run refuses this learner's data: it differs, repeats another's, or has another `shared` or `data_weight`."""
+    """The run refuses this learner's data: it differs, repeats another's, or has another `shared` or `data_weight`.
+
+    The same error stops a learner whose frozen parameters differ from the others'.
+    """
 
 
 class OptimizerError(ConfigError):

@@ -17,7 +17,7 @@ from atoll.monitor.analysis.summary import fold
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length
 from atoll.protocol.initial_weights import RANDOM_WEIGHTS, InitialWeights, WeightsOrigin
-from atoll.protocol.messages import Announce, Draw, LearnerMessage, Report, SiteNetwork
+from atoll.protocol.messages import WASTED, Announce, Draw, LearnerMessage, Report, SiteNetwork
 from atoll.protocol.plan import PlanOptions
 from atoll.protocol.problems import ProblemKind
 from atoll.protocol.stages import plan_with_options
@@ -311,7 +311,7 @@ def test_a_site_that_missed_an_edit__is_corrected(wrong: dict[str, Any], kind: K
             ProblemKind.SITE_NETWORK,
             "NCCL_SOCKET_IFNAME",
         ),
-        ({"frozen": (0.5, -1.0, 0.0)}, {"frozen": (0.5, 1.0, 0.0)}, FindingKind.WASTED, "the same pretrained model"),
+        ({"notes": ((WASTED, "restart this site"),)}, {}, FindingKind.WASTED, "restart this site"),
         ({"draw": Draw(2000, order=2)}, {"draw": Draw(2000, order=1)}, ProblemKind.REPEATS, "the same batch size"),
     ],
 )

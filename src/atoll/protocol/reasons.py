@@ -127,6 +127,11 @@ class ReasonCode(StrEnum):
         "pass tokens to step(), in the plan's unit",
     )
     SAME_BATCHES = "same_batches", "stopped, because it trained on the same batches", OWN_BATCHES
+    OTHER_BASE = (
+        "other_base",
+        "stopped, because its frozen parameters differ",
+        "load the same pretrained model on all sites, and give new frozen layers the same seed",
+    )
     LOCKED_OUT = "locked_out", "its site's ticket is no longer valid"
     NO_PLACE = "no_place", "the list of learners was full, and a new learner replaced it"
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from itertools import permutations
-from typing import Any
 
 import pytest
 
-from atoll.protocol.messages import LOCAL_STATE, WASTED, Advice, Counters, Refuse, Report
+from atoll.protocol.messages import LOCAL_STATE, WASTED, Counters, RefusalKind, Refuse, Report
 from atoll.storage.tape.records import FleetLine
 from atoll.syncer.machine.events import Notice
 from tests.support.syncer_bench import Bench
@@ -49,28 +48,19 @@ def test_a_long_first_batch__does_not_stay_the_runs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("marks", "words"),
-    [
-        ({"frozen": ((0.5, 1.0, 0.0), (0.5, -1.0, 0.6))}, "differ in their frozen parameters"),
-        ({"frozen": ((0.5, 1.0, 0.0), (0.5, 1.02, 0.0))}, None),
-        ({"frozen": ((0.5, 1.0, 0.0), (0.5, 1.5, 0.6))}, None),
-        ({"frozen": ((0.5, 1.0, 0.0), ())}, None),
-    ],
+    ("frozen", "stops"), [((0.5, -1.0, 0.6), True), ((0.5, 1.02, 0.0), False), ((0.5, 1.5, 0.6), False), ((), False)]
 )
-def test_wasted_work__is_told_to_both_learners_once(marks: dict[str, Any], words: str | None) -> None:
+def test_other_frozen_parameters__stop_the_learner_that_reports_them_later(frozen, stops: bool) -> None:
     bench = Bench(learners=2)
     for name in ("a", "b"):
         bench.join(name)
-    for steps in (2, 4, 6):
-        for index, name in enumerate(("a", "b")):
-            own = {key: values[index] for key, values in marks.items()}
-            bench.receive_from(name, Report(bench.counters(steps), **own))
-    said = [a.text for a in bench.actions if isinstance(a, Notice) and "learners a and b" in a.text]
-    assert (
-        said == [advice.text for advice in bench.sent_to("a", Advice)] == [x.text for x in bench.sent_to("b", Advice)]
-    )
-    assert len(said) == (words is not None)
-    assert all(words in text for text in said)
+    bench.receive_from("a", Report(bench.counters(2), frozen=(0.5, 1.0, 0.0)))
+    bench.receive_from("b", Report(bench.counters(2), frozen=frozen))
+    bench.receive_from("a", Report(bench.counters(4), frozen=(0.5, 1.0, 0.0)))
+    assert not bench.sent_to("a", Refuse)
+    refusals = bench.sent_to("b", Refuse)
+    assert [refusal.kind for refusal in refusals] == [RefusalKind.DATA] * stops
+    assert all("load the same pretrained model" in refusal.message for refusal in refusals)
 
 
 @pytest.mark.parametrize("announced", [False, True])

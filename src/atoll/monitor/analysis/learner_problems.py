@@ -81,7 +81,8 @@ def _find_refusals(view: RunView) -> Iterator[Finding]:
 def _find_other_data(view: RunView) -> Iterator[Finding]:
     """Report learners that were refused because of their data, and have not come back."""
     for name, spans in sorted(view.history.spans.items()):
-        if spans[-1].reason.code in (ReasonCode.OTHER_DATA, ReasonCode.OTHER_UNIT, ReasonCode.SAME_BATCHES):
+        refusals = (ReasonCode.OTHER_DATA, ReasonCode.OTHER_UNIT, ReasonCode.SAME_BATCHES, ReasonCode.OTHER_BASE)
+        if spans[-1].reason.code in refusals:
             is_long_ago = view.phase.has_syncer and view.age_s(spans[-1].start_ns) > EXPECTED_BACK_S
             severity = Severity.NOTE if is_long_ago else Severity.WARNING
             yield Finding(FindingKind.REFUSED_SITE, f"{name} was {spans[-1].reason.with_remedy()}", severity)

@@ -22,7 +22,7 @@ METHODS = (
     "diagnostics.ModelMonitor.__init__",
     "diagnostics.ModelMonitor.after_step",
     "diagnostics.FrozenChecksums.__init__",
-    "diagnostics.FrozenChecksums.after_batch",
+    "diagnostics.FrozenChecksums.after_step",
     "diagnostics.OptimizerWeights.__init__",
     "diagnostics.OptimizerWeights.after_step",
     "undone_updates.UndoneUpdates.before_update",

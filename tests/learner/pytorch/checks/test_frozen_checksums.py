@@ -9,20 +9,20 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.pytorch.checks.checksums import BATCHES, FrozenChecksums
+from atoll.learner.pytorch.checks.checksums import STEPS, FrozenChecksums
 from atoll.protocol.notice_rules import frozen_weights_differ
 
 
 def frozen_marks(model: nn.Module, call: Callable[[], object] | None = None) -> tuple[float, ...]:
     marks = FrozenChecksums(model)
-    for _ in range(BATCHES + 1):
+    for _ in range(STEPS + 1):
         if call is None:
             for module in model.modules():
                 for hook in module._forward_pre_hooks.values():
                     hook(module, ())
         else:
             call()
-        marks.after_batch()
+        marks.after_step()
     assert not any(module._forward_pre_hooks for module in model.modules())
     return marks.checksums
 
@@ -66,6 +66,23 @@ def test_frozen_parameters_that_the_model_does_not_use__may_differ() -> None:
     assert checksums_of(1.0)
     assert not frozen_weights_differ(checksums_of(1.0), checksums_of(2.0))
     assert frozen_weights_differ(checksums_of(1.0), checksums_of(1.0, used=-1.0))
+
+
+def test_a_teacher_that_the_script_moves__may_differ() -> None:
+    def checksums_of(teacher_seed: int) -> tuple[float, ...]:
+        model = frozen_model()
+        torch.manual_seed(teacher_seed)
+        model[0].reset_parameters()
+
+        def step() -> None:
+            model(torch.randn(1, 48))
+            for parameter in model[0].parameters():
+                parameter.data.lerp_(torch.randn_like(parameter), 0.001)
+
+        return frozen_marks(model, step)
+
+    assert checksums_of(1)
+    assert not frozen_weights_differ(checksums_of(1), checksums_of(2))
 
 
 def test_learners_that_use_other_parameters__are_not_compared() -> None:
@@ -132,7 +149,7 @@ def test_a_model_that_is_compiled_later__is_compiled_once() -> None:
     model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4))
     marks = FrozenChecksums(model)
     compiled = torch.compile(model, backend=backend, fullgraph=True)
-    for _ in range(2 * BATCHES):
+    for _ in range(2 * STEPS):
         compiled(torch.randn(2, 4)).sum().backward()
-        marks.after_batch()
+        marks.after_step()
     assert len(graphs) == 1

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from atoll.learner.pytorch.flat import sample
 
-BATCHES = 8
-"""Number of batches during which hooks record the modules that the model calls."""
+STEPS = 8
+"""Number of optimizer steps during which hooks record the modules that the model calls."""
 TENSORS = 1024
 """Approximate limit on the number of sampled tensors."""
 VALUES = 64
@@ -42,7 +42,8 @@ class _CallWatch:
 class FrozenChecksums:
     """Signatures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
 
-    Unused parameters may differ, such as those of a disabled adapter, or of a head that PEFT has replaced.
+    Unused parameters may differ, such as those of a disabled adapter, or of a head that PEFT has replaced. So may
+    those that the script changes, such as a teacher's.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -55,8 +56,8 @@ class FrozenChecksums:
         It is empty while unknown, and if the model is compiled or has no frozen tensors.
         """
 
-    def after_batch(self) -> None:
-        """Watch which modules are called. That begins at the second batch, once the model is known not to compile."""
+    def after_step(self) -> None:
+        """Watch which modules are called. That begins at the second step, once the model is known not to compile."""
         if not self._signatures:
             return
         self._steps += 1
@@ -66,13 +67,17 @@ class FrozenChecksums:
         elif self._steps == 1:
             modules = {signature.module for signature in self._signatures} - self._watches.keys()
             self._watches |= {module: _CallWatch(module) for module in modules}
-        elif self._steps > BATCHES:
+        elif self._steps > STEPS:
             self.checksums = self._compute_checksums()
             self.close()
 
     def _compute_checksums(self) -> tuple[float, ...]:
-        """Compute `checksums` from the parameters whose modules were called."""
-        used = [index for index, signature in enumerate(self._signatures) if self._watches[signature.module].was_called]
+        """Compute `checksums` from the parameters whose modules were called, and whose values have stayed the same."""
+        used = [
+            index
+            for index, signature in enumerate(self._signatures)
+            if self._watches[signature.module].was_called and not signature.has_changed()
+        ]
         if not used:
             return ()
         checksums = [float(zlib.crc32(repr(used).encode()))]
@@ -99,9 +104,14 @@ class _Signature(NamedTuple):
     """A number that summarizes a frozen parameter. The signatures of unrelated parameters differ by about 1."""
 
     module: nn.Module
+    parameter: Tensor
     value: float = 0.0
     tolerance: float = 0.0
     """How far quantization may have moved it."""
+
+    def has_changed(self) -> bool:
+        """Return whether the script has changed the parameter. A quantized one counts as constant."""
+        return not self.tolerance and _signature(self.module, self.parameter).value != self.value
 
 
 def _frozen_signatures(model: nn.Module) -> list[_Signature]:
@@ -124,11 +134,11 @@ def _signature(module: nn.Module, parameter: Tensor) -> _Signature:
     except Exception:  # A failure in a quantization library must not end the run.
         whole = None
     if whole is None:
-        return _Signature(module, tolerance=UNREADABLE_TOLERANCE)
+        return _Signature(module, parameter, tolerance=UNREADABLE_TOLERANCE)
     values = sample(whole, VALUES).cpu()
     norm = float(values.norm())
     value = float(values[::2].sum() - values[1::2].sum()) / norm if 0 < norm < math.inf else 0.0
-    return _Signature(module, value, 0.0 if whole is parameter else QUANTIZED_TOLERANCE)
+    return _Signature(module, parameter, value, 0.0 if whole is parameter else QUANTIZED_TOLERANCE)
 
 
 def _dequantized(module: nn.Module, parameter: Tensor) -> Tensor | None:

@@ -83,10 +83,10 @@ class Diagnostics:
         if is_divided:
             self._batches.close()
         self._batches(FirstBatches.after_batch)
-        self._frozen(FrozenChecksums.after_batch)
 
     def after_optimizer_step(self, step: int, progress: float) -> None:
         """Run the checks of an optimizer step."""
+        self._frozen(FrozenChecksums.after_step)
         self._optimizer(OptimizerWeights.after_step)
         self._monitor(lambda check: check.after_step(step))
         self._copies(lambda check: check.after_step(step, progress))

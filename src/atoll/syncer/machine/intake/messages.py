@@ -6,6 +6,7 @@ from typing import assert_never
 
 from atoll.protocol.data_messages import DataRequest
 from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report
+from atoll.protocol.notice_rules import frozen_weights_differ
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
@@ -100,7 +101,8 @@ class TrainingMessages:
         fault = member.account.receive(report.counters)
         if fault is not None:
             return fault
-        if self._check_data_kind(member, report.counters) and self._check_batches(member, report):
+        has_usable_data = self._check_data_kind(member, report.counters) and self._check_batches(member, report)
+        if has_usable_data and self._check_base(member, report):
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
@@ -162,7 +164,6 @@ class TrainingMessages:
         self._recipes.record_lr(member, report.lr)
         member.data.may_be_skewed = report.uneven
         self._notices.show_notes(member, report.notes)
-        self._notices.warn_of_another_base(member)
         self._differences.record_report(member, report, self._slots.reached)
 
     def _on_announce(self, member: Member, announce: Announce) -> str | None:
@@ -204,6 +205,19 @@ class TrainingMessages:
             reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}")
             self._refuse_data(member, reason, describe_same_batches(member.session.name, f"learner {original}"))
         return original is None
+
+    def _check_base(self, member: Member, report: Report) -> bool:
+        """Return whether a learner has the frozen parameters of those that reported before it. If not, stop it."""
+        if not report.frozen or report.frozen == member.setup.frozen:
+            return True
+        for other in self._roster.present():
+            if other is not member and frozen_weights_differ(report.frozen, other.setup.frozen):
+                name = other.session.name
+                text = f"learner {member.session.name} differs from learner {name} in its frozen parameters"
+                reason = Reason(ReasonCode.OTHER_BASE, f"from those of {name}")
+                self._refuse_data(member, reason, f"{text}, so its work does not fit; {reason.code.remedy}")
+                return False
+        return True
 
     def _refuse_data(self, member: Member, reason: Reason, text: str) -> None:
         self._ctx.notice(text)

@@ -258,8 +258,6 @@ class WorkHistory:
 class WarningCounts:
     """Flags and counts that keep the notices about a learner from repeating."""
 
-    base_warned: bool = False
-    """Whether it was warned that its frozen parameters differ from another learner's."""
     batches_warned: bool = False
     units_warned: bool = False
     announced_changes: SiteChanges | None = None

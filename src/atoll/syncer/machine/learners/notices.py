@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from atoll.protocol.messages import GENERATION_SHIFT, GREETING, WASTED, Advice
-from atoll.protocol.notice_rules import frozen_weights_differ
+from atoll.protocol.messages import GENERATION_SHIFT, GREETING, WASTED
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
@@ -37,18 +36,3 @@ class LearnerNotices:
                 self._shown_notes.add(key)
             self._ctx.notice(f"learner {name} reports: {text}", topic, (name,))
         member.warnings.notes = max(member.warnings.notes, len(notes))
-
-    def warn_of_another_base(self, member: Member) -> None:
-        """Warn two learners whose frozen parameters differ, because their updates are incompatible."""
-        for other in self._roster.present():
-            if member.warnings.base_warned or not frozen_weights_differ(member.setup.frozen, other.setup.frozen):
-                continue
-            names = " and ".join(sorted((member.session.name, other.session.name)))
-            text = (
-                f"learners {names} differ in their frozen parameters, so what one trains does not fit the other; load "
-                "the same pretrained model, and give new layers the same seed"
-            )
-            self._ctx.notice(text, WASTED, (member.session.name, other.session.name))
-            for learner in (member, other):
-                learner.warnings.base_warned = True
-                self._ctx.send(learner.stream, Advice(text))
