@@ -173,6 +173,18 @@ def test_shares__survive_a_restart_of_the_syncer() -> None:
     assert (counts(world), ends(world)) == ([2, 3], [])
 
 
+def test_a_site_that_restarts_with_its_syncer__gets_its_share_at_once() -> None:
+    world = world_of(site("a", elastic=False))
+    wait(world, 100 * S)
+    world.syncer.die(5 * S)
+    world.crash("a")
+    wait(world, 6 * S)
+    world.join(site("a", elastic=False))
+    wait(world, 4 * SETTLE_NS)
+    assert rows(world) == {"a": 24}
+    assert ReasonCode.NEW_SHARE not in [code for _, code, _ in ends(world)]
+
+
 def test_no_site_restarts__while_the_syncer_needs_its_copy_of_the_model() -> None:
     sites = [replace(site(name, elastic=False), step_ns=2 * S, up_bytes_per_s=200_000) for name in "abcd"]
     world = World(seed=1, learners=sites[:2], expected=2, steps=0, fragments=2, fragment_values=150_000)

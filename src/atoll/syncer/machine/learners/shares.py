@@ -60,8 +60,12 @@ class Shares:
 
     @property
     def next_count(self) -> int:
-        """The number of shares after a further site has joined."""
-        return max(self._ctx.sites, len(self._holders()) + 1) if self._follows_fleet else self._ctx.sites
+        """The number of shares after a further site has joined.
+
+        A session from before the syncer's restart does not count until it connects, because its site may be asking.
+        """
+        connected = [member for member in self._holders() if member.stream is not None]
+        return max(self._ctx.sites, len(connected) + 1) if self._follows_fleet else self._ctx.sites
 
     @property
     def micro_count(self) -> int:
