@@ -90,10 +90,10 @@ def end_codes() -> set[ReasonCode]:
 def start_sites(start_atoll):
     """start_sites(NAMES): start each site under its launcher, and wait until all train."""
 
-    def start(names: str, join: str = "./run") -> dict[str, subprocess.Popen[str]]:
+    def start(names: str, join: str = "./run", recipe: str = FIRST) -> dict[str, subprocess.Popen[str]]:
         sites = {}
         for name in names:
-            Path(f"{name}.config").write_text(FIRST)
+            Path(f"{name}.config").write_text(recipe)
             sites[name] = start_atoll("run", "--", *configured_loop(name), ATOLL_JOIN=join, ATOLL_NAME=name)
         for name, site in sites.items():
             wait_for_step(name, site, rows=8)
@@ -103,31 +103,33 @@ def start_sites(start_atoll):
 
 
 def test_two_sites__double_their_batch__while_a_third_has_an_old_config(start_syncer, start_sites, start_atoll, capsys):
-    syncer = start_syncer(sites=2)
-    sites = start_sites("abc")
+    syncer = start_syncer(sites=3)
+    sites = start_sites("abc", recipe="400 24")
+    doubled = "200 48"
+    change = "200 steps of 48 tokens instead of 400 steps of 24 tokens"
     for name in "ab":
-        Path(f"{name}.config").write_text(DOUBLED)
+        Path(f"{name}.config").write_text(doubled)
 
     disagreement = output_of(start_atoll(*NEW_RECIPE, "--yes"), code=2)
-    assert f"a, b: {CHANGE}" in disagreement
+    assert f"a, b: {change}" in disagreement
     assert "c: the same length, batch and model as now" in disagreement
     assert "--from-site NAME. The plan is unchanged" in disagreement
     wait_for_step("c", sites["c"], rows=8)
-    wait_for_status("400 steps of 16 tokens in the run and 200 steps of 32 tokens in the learner", capsys)
-    assert batch_tokens() == 16
+    wait_for_status("400 steps of 24 tokens in the run and 200 steps of 48 tokens in the learner", capsys)
+    assert batch_tokens() == 24
     assert end_codes() == {ReasonCode.NEW_RECIPE}, "the restarts were planned, although the plan has stayed"
 
     command = start_atoll(*NEW_RECIPE, "--yes", "--from-site", "a")
     wait_until_it_asks(command)
     assert main(["set", "run", "outer-lr=0.5"]) == 0
-    assert CHANGE in output_of(command)
+    assert change in output_of(command)
     stale_steps = steps_in(Path("c"))
     for name in "ab":
         wait_for_step(name, sites[name], rows=16)
-    wait_for_status("200 steps of 32 tokens in the run and 400 steps of 16 tokens in the learner", capsys)
-    assert (batch_tokens(), steps_in(Path("c"))) == (32, stale_steps)
+    wait_for_status("200 steps of 48 tokens in the run and 400 steps of 24 tokens in the learner", capsys)
+    assert (batch_tokens(), steps_in(Path("c"))) == (48, stale_steps)
 
-    Path("c.config").write_text(DOUBLED)
+    Path("c.config").write_text(doubled)
     wait_for_step("c", sites["c"], rows=16)
     Path("hold").unlink()
     for process in (*sites.values(), syncer):
@@ -136,7 +138,7 @@ def test_two_sites__double_their_batch__while_a_third_has_an_old_config(start_sy
     main(["status", "run"])
     assert "ended early" not in capsys.readouterr().out
     summary = json.loads(Path("run/summary.json").read_text())
-    assert summary["recipe"]["trained_tokens"] == pytest.approx(200 * 32, rel=0.05)
+    assert summary["recipe"]["trained_tokens"] == pytest.approx(200 * 48, rel=0.05)
 
 
 def test_site_without_a_launcher__proposes_when_it_is_restarted_by_hand(start_syncer, start_python, capsys) -> None:
