@@ -37,6 +37,17 @@ def test_a_step_without_a_merge__is_no_reason_to_go_on(run) -> None:
     assert "AssertionError: the card is full" in out.splitlines()[-1]
 
 
+def test_workers_without_a_main_guard__get_their_remedy_on_the_console(run) -> None:
+    code, out = run(
+        "import atoll, torch\n"
+        "model = torch.nn.Linear(2, 2)\n"
+        "learner = atoll.join(model, torch.optim.SGD(model.parameters()))\n"
+        "next(learner.batches(torch.utils.data.DataLoader(range(99), num_workers=1)))\n"
+    )
+    assert code == 1
+    assert 'put the script below `if __name__ == "__main__":`' in out
+
+
 def test_preemptions_and_starts_that_merge__are_repeated_without_limit(run) -> None:
     preempt = (
         "print(file=open('starts', 'a'), flush=True)\nif os.path.getsize('starts') < 5: os.kill(os.getpid(), 15)\n"

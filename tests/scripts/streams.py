@@ -41,26 +41,31 @@ def lit_loader():
     return StreamingDataLoader(dataset, batch_size=BATCH_ROWS, num_workers=int(KIND in ("tokens", "mix")))
 
 
-if "RANK" in os.environ:
-    torch.distributed.init_process_group("gloo")
-torch.manual_seed(0)
-model = torch.nn.Linear(1, 2)
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.0 if "RANK" in os.environ else 1e-3)
-loader = DataLoader(Numbers(), BATCH_ROWS) if KIND in ("ignored", "seeded", "generator") else lit_loader()
-if KIND == "generator":
-    loader = iter(loader)
-if KIND == "fabric":
-    from lightning.fabric import Fabric
+def main():
+    if "RANK" in os.environ:
+        torch.distributed.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 2)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.0 if "RANK" in os.environ else 1e-3)
+    loader = DataLoader(Numbers(), BATCH_ROWS) if KIND in ("ignored", "seeded", "generator") else lit_loader()
+    if KIND == "generator":
+        loader = iter(loader)
+    if KIND == "fabric":
+        from lightning.fabric import Fabric
 
-    fabric = Fabric(accelerator="cpu")
-    model, optimizer = fabric.setup(model, optimizer)
-    loader = fabric.setup_dataloaders(loader)
+        fabric = Fabric(accelerator="cpu")
+        model, optimizer = fabric.setup(model, optimizer)
+        loader = fabric.setup_dataloaders(loader)
 
-with atoll.join(model, optimizer, steps=100) as learner:
-    for batch in learner.batches(loader):
-        with open(f"{learner.name}.{os.environ.get('RANK', 0)}.rows", "a") as file:
-            print(json.dumps(batch[:, 0].tolist()), file=file)
-        model(batch[:, :1] / 1e7).sum().backward()
-        optimizer.step()
-        time.sleep(0.02)
-        learner.step(BATCH_ROWS)
+    with atoll.join(model, optimizer, steps=100) as learner:
+        for batch in learner.batches(loader):
+            with open(f"{learner.name}.{os.environ.get('RANK', 0)}.rows", "a") as file:
+                print(json.dumps(batch[:, 0].tolist()), file=file)
+            model(batch[:, :1] / 1e7).sum().backward()
+            optimizer.step()
+            time.sleep(0.02)
+            learner.step(BATCH_ROWS)
+
+
+if __name__ == "__main__":
+    main()

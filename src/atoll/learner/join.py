@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
-from atoll.common.script_events import Joining, has_launcher, report_event, report_warning
+from atoll.common.script_events import Joining, has_launcher, report_event, report_line, report_warning
 from atoll.common.script_state import ATTACH, DATA_WEIGHT, lender_pid, shares_data
 from atoll.common.stdio import open_standard_descriptors
 from atoll.common.units import format_quantity
@@ -47,6 +47,10 @@ from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
 
 _log = logging.getLogger("atoll")
+UNGUARDED = (
+    "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the script "
+    'below `if __name__ == "__main__":`'
+)
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 """Environment variable that torchrun sets."""
 NAME_WAIT_S = 60.0
@@ -106,10 +110,8 @@ def prepare_process() -> None:
     check_assertions()
     # multiprocessing sets this attribute while a spawned worker imports the script.
     if getattr(multiprocessing.current_process(), "_inheriting", False):
-        raise JoinError(
-            "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
-            'script below `if __name__ == "__main__":`'
-        )
+        report_line(UNGUARDED, is_local=True)  # The script itself sees only that its worker has died.
+        raise JoinError(UNGUARDED)
     # A daemon may have closed the standard streams, and the agent's pipe would get their numbers.
     open_standard_descriptors()
     report_event(Joining())

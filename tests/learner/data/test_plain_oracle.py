@@ -113,9 +113,8 @@ class SizedStream(Stream):
 def loader_of(recipe: Recipe, place: Place) -> DataLoader:
     stream = (SizedStream if recipe.is_indexable else Stream)(recipe, place)
     keeps_workers = recipe.keeps_workers and recipe.workers > 0
-    return DataLoader(
-        stream, place.batch, collate_fn=list, num_workers=recipe.workers, persistent_workers=keeps_workers
-    )
+    workers = {"num_workers": recipe.workers, "multiprocessing_context": "fork"} if recipe.workers else {}
+    return DataLoader(stream, place.batch, collate_fn=list, persistent_workers=keeps_workers, **workers)
 
 
 def plain_passes(recipe: Recipe) -> Iterator[Counter[int]]:

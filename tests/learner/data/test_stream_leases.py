@@ -206,6 +206,11 @@ def test_ranks_in_lockstep__cover_an_epoch(tars: list[str]) -> None:
     assert_divided(epoch_of(lambda: DataLoader(web(tars), 4), "one", ranks=4))
 
 
+def late_row_of(delay_s: float, sample: dict) -> int:
+    time.sleep(delay_s)
+    return row_of(sample)
+
+
 @pytest.mark.slow
 def test_ranks_that_share_batches__agree__although_their_workers_race_with_late_leases(tars, monkeypatch) -> None:
     monkeypatch.setattr("atoll.learner.machine.lease_requests.REPEAT_NS", 0)
@@ -213,8 +218,7 @@ def test_ranks_that_share_batches__agree__although_their_workers_race_with_late_
     delays_s = itertools.cycle([0, 0.0005])
 
     def make() -> DataLoader:
-        delay_s = next(delays_s)
-        dataset = webdataset.WebDataset(tars, shardshuffle=False).map(lambda each: time.sleep(delay_s) or row_of(each))
+        dataset = webdataset.WebDataset(tars, shardshuffle=False).map(partial(late_row_of, next(delays_s)))
         return DataLoader(dataset, BATCH, num_workers=2, prefetch_factor=4)
 
     site = Site(Fleet(epochs=1), make, peers=2)

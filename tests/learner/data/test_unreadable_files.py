@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import gc
 import http.client
+import operator
 import tarfile
 import urllib.error
 from collections.abc import Callable, Iterator
@@ -314,7 +315,7 @@ def write_tar(path: Path, rows: range) -> None:
 
 
 def read_tars(paths: list[str]) -> Any:
-    return webdataset.WebDataset(paths, shardshuffle=False).shuffle(8).decode().map(lambda sample: sample["json"])
+    return webdataset.WebDataset(paths, shardshuffle=False).shuffle(8).decode().map(operator.itemgetter("json"))
 
 
 def write_parquet(path: Path, rows: range) -> None:

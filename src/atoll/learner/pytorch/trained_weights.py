@@ -21,7 +21,7 @@ from atoll.learner.pytorch.parallel.local_tensors import local_of
 
 TENSORS = 8
 """Number of sampled parameters. A checkpoint or an average changes all of them, and each costs time in every step."""
-VALUES = 256
+VALUES = 64
 
 
 class TrainedWeights:
