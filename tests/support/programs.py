@@ -26,7 +26,7 @@ INSTALLED_IN = {
 }
 NEWEST = tuple(map(Path, filter(None, [os.environ.get("NEWEST_RELEASE")])))
 """The folder with a program's newest release, if `make newest-PROGRAM` runs the tests."""
-MISSING = "`make slow` installs {}; MaxText needs PYTHON312"
+MISSING = "`make slow` installs {}"
 
 
 def _newest(folder: Path, pattern: str) -> Path:

@@ -161,7 +161,7 @@ def _join(
     prepare(config, state, schedule, *args, **kwargs)
     loops = (caller.frame.f_locals for caller in inspect.stack(0) if caller.function == "train_loop")
     loop = next(loops, {})
-    if not set(LOOP) <= loop.keys():
+    if any(name not in loop for name in LOOP):
         raise ConfigError(f"Atoll cannot attach to this training loop of MaxText; pip install {REQUIREMENT}")
     MaxTextLoop(job, weights, config, schedule, *map(loop.get, LOOP))
 
