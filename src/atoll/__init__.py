@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from atoll.common.version import __version__
+from atoll.common.worker_state import pass_rank_to_workers
 from atoll.errors import require
 
 if TYPE_CHECKING:
@@ -30,6 +31,8 @@ _MODULES = {
     "Sampler": "data.sampler",
     "files": "data.file_stream",
 }
+
+pass_rank_to_workers()  # A script may call nothing of Atoll before its workers call `atoll.files`.
 
 
 def __getattr__(name: str) -> Any:

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from atoll.common.worker_state import inherited
 from atoll.errors import ConfigError
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.row_feed import RowFeed
@@ -125,13 +126,6 @@ class Leases(Protocol):
 
 _newest: weakref.WeakValueDictionary[int, Leases] = weakref.WeakValueDictionary()
 """The leases of the learner that joined last. The key is the process id, so that a forked worker finds none."""
-
-
-def inherited() -> dict[str, Any]:
-    """Return what new workers copy from this process. Their environment is the fork server's, which may be stale."""
-    process: Any = multiprocessing.current_process()
-    config: dict[str, Any] = process._config
-    return config
 
 
 def activate(leases: Leases) -> None:

@@ -10,6 +10,7 @@ import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator
 
+from atoll.common.worker_state import own_rank
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases, ReaderSetup, Reading, activate
 from atoll.learner.data.rank_data import RankData
@@ -76,18 +77,8 @@ def check_no_early_reader(data: Leases) -> None:
 
 def place_of_process() -> tuple[int, int]:
     """Return this process's position among the ranks and their loaders' workers, and the number of those."""
-    rank, ranks = _place_of_rank()
+    rank, ranks = own_rank()
     worker = sys.modules["torch"].utils.data.get_worker_info() if "torch" in sys.modules else None
     if worker is None:
         return rank, ranks
     return rank * worker.num_workers + worker.id, ranks * worker.num_workers
-
-
-def _place_of_rank() -> tuple[int, int]:
-    distributed = sys.modules.get("torch.distributed")
-    if distributed is not None and distributed.is_available() and distributed.is_initialized():
-        return distributed.get_rank(), distributed.get_world_size()
-    jax = sys.modules.get("jax")
-    if jax is not None and jax.distributed.is_initialized():
-        return jax.process_index(), jax.process_count()
-    return 0, 1

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Any
 
+from atoll.common.worker_state import inherited
+
 LIBRARY = "atoll.learner.pytorch.data._workers"
 """The compiled workers.c. It is missing on macOS, and after an installation from source without a compiler."""
 FORK_SERVER_MODULE = "atoll.learner.pytorch.data.fork_server"
@@ -49,9 +51,8 @@ def load_library() -> ctypes.CDLL | None:
 
 
 def _protect_unforked_workers() -> None:
-    """Cover `spawn` and `forkserver`, whose workers inherit nothing but a pickled copy of this process's `_config`."""
-    process: Any = multiprocessing.current_process()
-    process._config["atoll"] = _ProtectWhenUnpickled()
+    """Cover `spawn` and `forkserver`."""
+    inherited()["atoll"] = _ProtectWhenUnpickled()
     server: Any = multiprocessing.forkserver._forkserver
     multiprocessing.set_forkserver_preload([FORK_SERVER_MODULE, *server._preload_modules])
     # A server from before `join` lacks the handler. It keeps its workers, and the next loader starts another one.
