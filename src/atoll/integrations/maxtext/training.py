@@ -244,6 +244,7 @@ class MaxTextLoop:
             self._allow_iterations(2)
         elif self._limits["eval_interval"] > 0:
             self._limits.update(eval_interval=1, eval_start_step=0)
+            self._counters["checkpoint_manager"] = None  # That iteration trains nothing, so it must save nothing.
             self._allow_iterations(2)
         else:
             self._allow_iterations(1)
