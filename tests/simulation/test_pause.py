@@ -8,7 +8,7 @@ from atoll.learner.machine.offline import OfflineProgress
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RefusalKind
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.tape.records import SessionEndLine
+from atoll.storage.tape.records import NoticeLine, SessionEndLine
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.simulation.faults import FaultWorld
@@ -108,3 +108,18 @@ def test_waiting_learner__gives_up_only_if_it_is_refused() -> None:
     offline.record_refusal(RefusalKind.TOKEN, week_ns)
     assert offline.reason_to_give_up(week_ns + S) is None
     assert offline.reason_to_give_up(2 * week_ns) is not None
+
+
+def test_pause_for_a_new_recipe__restarts_no_site__while_the_syncer_needs_its_copy_of_the_model() -> None:
+    learners = equal(2, step_ns=2 * S, up_bytes_per_s=200_000)
+    world = World(seed=1, learners=learners, steps=4800, fragments=2, fragment_values=150_000)
+    world.run_until(lambda: world.clock.now_ns >= 90 * S, limit_s=100)
+    world.syncer.die(20 * S)
+    world.run_until(lambda: world.syncer.alive and len(world.syncer.core.roster.present()) == 2, limit_s=100)
+    assert world.syncer.core.fragments.lost
+    world.syncer.pause(restarts_sites=True)
+    world.run_until(lambda: not world.syncer.alive, limit_s=400)
+    assert any("no merge is lost" in line.text for line in world.records(NoticeLine))
+    assert [(end.reason.code, sum(end.lost)) for end in world.records(SessionEndLine)] == [
+        (ReasonCode.NEW_RECIPE, 0)
+    ] * 2

@@ -44,6 +44,8 @@ class EarlyEnd:
         self._holds_sites = False
         self._uploads_by_ns: int | None = None
         """End of the wait for the sites' last uploads, with which a pause for a new recipe begins."""
+        self._awaits_recovery = False
+        """Whether those uploads are not requested yet, because a site may hold the only copy of the model (R12)."""
         self.has_restarted_sites = False
         self.paused = False
         """Whether the syncer is about to exit. The machine ignores all further events."""
@@ -55,6 +57,7 @@ class EarlyEnd:
         if restarts_sites and can_merge:
             self.has_restarted_sites = True
             self._uploads_by_ns = self._ctx.now_ns + RESTART_WAIT_NS
+            self._awaits_recovery = bool(self._fragments.lost)
         else:
             self._uploads_by_ns = None
             self._slots.pausing = True
@@ -65,14 +68,19 @@ class EarlyEnd:
     def send_pause(self, member: Member) -> None:
         """Make a learner wait if an operator is pausing the run. The checkpoint may take minutes (R50)."""
         if self._uploads_by_ns is not None:
-            self._ctx.send(member.stream, Advice(RESTART_FOR_PLAN.message, AdviceKind.RESTART))
+            if not self._awaits_recovery:
+                self._ctx.send(member.stream, Advice(RESTART_FOR_PLAN.message, AdviceKind.RESTART))
         elif self._holds_sites:
             self._ctx.send(member.stream, Advice(RUN_PAUSED.message, AdviceKind.PAUSED))
 
     def advance(self) -> bool:
         """Pause or end the run if that is due. Return whether anything changed."""
         if self._uploads_by_ns is not None:
-            if self._expects_uploads() and self._ctx.now_ns < self._uploads_by_ns:
+            if self._awaits_recovery and not self._fragments.lost:
+                self.pause(holds_sites=True, restarts_sites=True)
+                return True
+            is_waiting = self._awaits_recovery or self._expects_uploads()
+            if is_waiting and self._ctx.now_ns < self._uploads_by_ns:
                 return False
             self.pause(holds_sites=True)
             return True
