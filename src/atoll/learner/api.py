@@ -409,21 +409,21 @@ class BaseLearner:
             ending = Ending.PREEMPTED
             reason = Reason(ReasonCode.INTERRUPTED)
             ranks_wait_s = min(ranks_wait_s, EXIT_WAIT_S)
-        self._depart(ending, reason, ranks_wait_s, may_fail=True)
+        self._depart(ending, reason, ranks_wait_s, needs_all_ranks=False)
 
     def _depart(
-        self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S, *, may_fail: bool = False
+        self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S, *, needs_all_ranks: bool = True
     ) -> None:
         """Upload what training has produced, and leave. Every end of a script without an error comes here (R41)."""
         self._detach()
         end = End(ok=True, reason="closed", kind=EndKind.LEFT)
         try:
-            if self.steps or not may_fail:
+            if self.steps or needs_all_ranks:
                 is_trained = self._is_still_trained
                 has_trained_weights = ending is Ending.PLANNED if is_trained is None else is_trained()
                 end = self._rank.hand_over(Departure(reason, has_trained_weights, ranks_wait_s))
         except BaseException as error:
-            if not may_fail or not isinstance(error, Exception):
+            if needs_all_ranks or not isinstance(error, Exception):
                 self._fail(error)
                 raise
             _log.warning(

@@ -30,9 +30,9 @@ def note(text: str, about: Topic = "") -> None:
 
 
 def note_waste(text: str) -> None:
-    """Report that a command of the run's owner has not taken effect here. The status shows it until the learner ends.
+    """Report that a rollback has left the optimizer's state as it was. The status shows it until the learner ends.
 
-    A stop would let one command end every site. For a certain mistake of the script, raise WasteError instead.
+    That state may well be harmless. For a certain mistake of the script, raise WasteError instead.
     """
     note(text, WASTED)
 

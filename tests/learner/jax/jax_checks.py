@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -17,7 +18,7 @@ from safetensors.numpy import save_file
 
 import atoll.jax
 from atoll.cli.main import main
-from atoll.errors import ConfigError, LayoutError, RunError
+from atoll.errors import ConfigError, LayoutError, RunError, WasteError
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
 from atoll.learner.machine.events import ApplyMode
@@ -161,15 +162,20 @@ def check_run(file: Path) -> None:
     compilations.clear()
     decay = {"layers": 0.0, "small": 0.1, "count": 0.0}
     assert main(["set", str(file.parent.parent), "lr-scale=0.5"]) == 0
-    with (
-        mock.patch.object(weight_decay, "encode", wraps=weight_decay.encode) as announced,
-        mock.patch("atoll.learner.jax.api.note_waste") as noted,
-    ):
+    stops = []
+    with mock.patch.object(weight_decay, "encode", wraps=weight_decay.encode) as announced:
         while learner.running:
             params, loss = step(params, loss)
-            params = learner.step(params, tokens=1, loss=loss, metrics={"count": params["count"]}, decay=decay)
+            report = partial(learner.step, params, tokens=1, loss=loss, metrics={"count": params["count"]}, decay=decay)
+            try:
+                params = report()
+            except WasteError as error:
+                stops.append(str(error))
+                assert learner.translation.lr_factor == 0.25
+                params = report()
     assert any(np.any(call.args[0]) for call in announced.call_args_list), "contributions carry the decay"
-    assert "lr-scale=0.5 has no effect" in noted.call_args.args[0]
+    [stop] = stops
+    assert "lr-scale=0.5, which the script has not read" in stop
     assert not compilations, compilations
     assert params["count"] == learner.steps, "integers stay with the learner"
     wait_for(file.exists, "the model file")

@@ -15,7 +15,7 @@ import numpy as np
 from safetensors import SafetensorError
 
 from atoll.common.script_events import Ending
-from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
+from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, WasteError, check_local
 from atoll.learner.api import BaseLearner
 from atoll.learner.arguments import JoinArguments, loop_batch_of
 from atoll.learner.data.plain import SoloData
@@ -48,8 +48,6 @@ class Learner(BaseLearner):
     def __init__(self, backend: JaxBackend, rank: Rank, arguments: JoinArguments) -> None:
         super().__init__(backend, rank, arguments)
         self._backend = backend
-        self._lr_scale = 1.0
-        """The operator's `lr-scale` at the last step."""
         self._read_translation = UNTRANSLATED
         """The newest `translation` that the script has read."""
         self._read_rollbacks = rank.status.rollbacks
@@ -71,11 +69,10 @@ class Learner(BaseLearner):
         A JAX script owns its optimizer, so Atoll cannot apply these changes for it.
         """
         status = self._rank.status
-        has_new_scale = status.lr_scale != self._lr_scale
-        self._lr_scale = status.lr_scale
-        if has_new_scale and status.lr_scale != self._read_translation.lr_scale:
-            note_waste(
-                f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step"
+        if status.lr_scale != self._read_translation.lr_scale:
+            raise WasteError(
+                f"the run has lr-scale={status.lr_scale:g}, which the script has not read; multiply its learning rate "
+                "by learner.translation.lr_factor in every step"
             )
         if status.rollbacks != self._read_rollbacks:
             self._read_rollbacks = status.rollbacks
@@ -156,6 +153,7 @@ class Learner(BaseLearner):
 
         Raises:
             ConfigError: An argument is invalid, or the run translates its recipe and the script does not.
+            WasteError: The run has an `lr-scale` that the script has not read.
             DivergedError: The loss is not finite, or 256 steps in a row were skipped.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
@@ -187,11 +185,11 @@ class Learner(BaseLearner):
             self._backend.hold(None)
 
     def _depart(
-        self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S, *, may_fail: bool = False
+        self, ending: Ending, reason: Reason, ranks_wait_s: float = LEAVE_WAIT_S, *, needs_all_ranks: bool = True
     ) -> None:
         self._backend.donate = False  # The script may still save these arrays.
         try:
-            super()._depart(ending, reason, ranks_wait_s, may_fail=may_fail)
+            super()._depart(ending, reason, ranks_wait_s, needs_all_ranks=needs_all_ranks)
         finally:
             self._backend.hold(None)
 

@@ -10,14 +10,14 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, WasteError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.division import Division, check_division, default_division
 from atoll.learner.data.row_feed import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
-from atoll.learner.notes import note, note_waste
+from atoll.learner.notes import note
 from atoll.learner.pytorch.base import TorchLearner
 from atoll.learner.pytorch.data.fingerprint import forked_fingerprint
 from atoll.learner.pytorch.data.order import DataOrder
@@ -47,7 +47,6 @@ class Learner(TorchLearner):
         self._local = local
         self._policy.may_raise_lr = local.traits.scales_lr and not arguments.options.keep_lr
         self._trained_weights = TrainedWeights(local.backend.tensors, local.optimizers)
-        self._lr_scale = 1.0
         self._stage = current_stage(self.settings, self.plan)
         self._config_values = ConfigValues(local.optimizers, self._stage)
         self._hyperparameters = Hyperparameters(local.optimizers)
@@ -124,11 +123,11 @@ class Learner(TorchLearner):
     def _adjust_hyperparameters(self) -> None:
         """Apply the policy's changes to the optimizers' next step."""
         warmup, short_run_factor, translation = self._policy.adjustment()
-        if translation.lr_scale != self._lr_scale and not self._hyperparameters.can_change:
-            note_waste(
-                f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number"
+        if translation.lr_scale != 1 and not self._hyperparameters.can_change:
+            raise WasteError(
+                f"the run has lr-scale={translation.lr_scale:g}, which Atoll cannot apply to this optimizer; give "
+                "atoll.join one whose lr is a number, or lower the script's own rate and run `atoll set RUN lr-scale=1`"
             )
-        self._lr_scale = translation.lr_scale
         if warmup == 1 and translation.lr_scale == 1 and not self._policy.follows_run:
             self._hyperparameters.suspend()
         elif self._schedules.is_held:

@@ -11,10 +11,12 @@ import torch
 import atoll
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
+from atoll.errors import WasteError
 from atoll.learner.pytorch.optim.state_origin import StateOrigin
 from atoll.learner.pytorch.optim.undone_state import UndoneState, expect_rollbacks
 from atoll.testing.ports import free_port
 from tests.support.processes.child import Start
+from tests.support.real_runs import address_of
 from tests.support.tapes import merged_slots
 
 LR = 0.01
@@ -134,3 +136,20 @@ def test_a_learner_that_trains_through_a_rollback__restarts_adam__at_the_lower_r
         assert (rates[0], rates[-1], optimizer.param_groups[0]["lr"]) == (1, 0.5, LR)
         assert main(["set", str(run), "lr-scale=0.25"]) == 0
         train_until(lambda: learner.lr_factor == 0.25)
+
+
+@pytest.mark.slow
+def test_a_site_that_cannot_apply_the_lr_scale__stops(start: Start, tmp_path) -> None:
+    address = address_of(start("syncer", settings={"steps": 10**9, "interval": 4, "fragments": 1}))
+    model = torch.nn.Linear(4, 4)
+    optimizer = torch.optim.Adam(model.parameters(), torch.tensor(LR))
+
+    def train() -> None:
+        while True:
+            optimizer.step()
+            learner.step(tokens=4)
+
+    with atoll.join(model, optimizer, address) as learner:
+        assert main(["set", str(tmp_path / "run"), "lr-scale=0.5"]) == 0
+        with pytest.raises(WasteError, match=r"lr-scale=0\.5, which Atoll cannot apply"):
+            train()

@@ -20,7 +20,7 @@ class SameBatches:
     def find_original(self, member: Member, report: Report) -> str | None:
         """Return the other learner whose batches this one repeats, if it must stop for that.
 
-        It is only warned if its data is private, or if the other is gone: a restart or a replacement must not fail.
+        It is only warned if the other is gone: a restart or a replacement must not fail.
         """
         checksum = report.first_batches
         if checksum and len(self._originals) < NAMES_MAX:
@@ -31,7 +31,7 @@ class SameBatches:
         original = self._roster.by_session(session)
         if original is None:
             self._originals[checksum] = member.session
-        elif original.present and not report.counters.private:
+        elif original.present:
             return session.name
         self._warn(member, session.name)
         return None
