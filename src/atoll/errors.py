@@ -150,7 +150,7 @@ class DivergedError(AtollError):
 class DataKindError(ConfigError):
     """The run refuses this learner's data: it differs, repeats another's, or has another `shared` or `data_weight`.
 
-    The same error stops a learner whose frozen parameters differ from the others'.
+    The same error stops a learner whose frozen base model differs from the others'.
     """
 
 

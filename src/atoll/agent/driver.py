@@ -47,7 +47,6 @@ from atoll.protocol.messages import Hello, SessionId, ShardsAt, SyncerMessage, W
 from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.protocol.validation import WireError
 from atoll.protocol.versions import PROTOCOL_VERSION
-from atoll.tensors.layout import make_layout
 
 PULSE_S = 1.0
 """Seconds between two signs of life to the training process."""
@@ -258,7 +257,7 @@ class AgentDriver:
         self._session = session
         self._run_id = config.run_id  # a reconnect must find this run again, not another one at the same address
         if self._bulk is None:
-            layout = make_layout(self._setup.tensors, config.fragments)
+            layout = config.layout_of(self._setup.tensors)
             self._memory.grow(plan_of(layout, config))
             self._bulk = Bulk(self._memory, layout, config, self.dispatch, self._fail)
             self._start_cpu_ns = cpu_ns()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from math import ceil, inf
 from typing import Any, NamedTuple
 
@@ -19,7 +19,7 @@ from atoll.method.bands import BAND_ROWS, FIRST_ROWS, UNTIMED_ROWS_MAX
 from atoll.method.outer_step import AUTO_RATE
 from atoll.method.rules import MERGE_RULES
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
-from atoll.tensors.layout import Layout
+from atoll.tensors.layout import BUFFER, FROZEN, Layout, TensorSpec, make_layout
 
 MODES = ("decoupled", "streaming", "diloco")
 APPLY_MODES = ("overwrite", "rebase")
@@ -30,6 +30,7 @@ CHOICES = {
     "weighting": WEIGHTINGS,
     "apply": APPLY_MODES,
     "payload": PAYLOADS,
+    "frozen": ("average", "base"),
 }
 INTERVAL = 24
 """Default number of steps between two merges of the same fragment."""
@@ -197,6 +198,11 @@ class Method:
         "Parts of every fragment that are moved and merged in parallel. From 0.8B parameters on, Atoll chooses 8 to "
         "128."
     )
+    frozen: str | None = setting(
+        "average puts frozen parameters into the run and its model file; base declares that every site loads them "
+        "from the same base model. Default: average, unless the model is known to have a base.",
+        choices=CHOICES["frozen"],
+    )
 
 
 def check_given_rates(given: Mapping[str, Any]) -> None:
@@ -253,6 +259,7 @@ class RunConfig(Method):
     outer_lr: float = AUTO_RATE
     outer_momentum: float = AUTO_RATE
     shards: int = 1
+    frozen: str = "base"  # Runs of 0.11 and older do not store this, and have no frozen parameters.
     # The remaining settings are not part of Method.
     payload: str = "bf16"
     """Format of contributions and updates on the wire."""
@@ -448,6 +455,16 @@ class RunConfig(Method):
     def norm_steps_max(self) -> int:
         """Most steps of a contribution whose norm is comparable to the others'. A longer one may have a larger norm."""
         return COMPARABLE_INTERVALS * self.interval
+
+    def chosen_tensors(self, offered: Iterable[TensorSpec]) -> list[TensorSpec]:
+        """Return those of a site's tensors that belong to this run."""
+        if self.frozen == "base":
+            return [tensor for tensor in offered if tensor.kind != FROZEN]
+        return [replace(tensor, kind=BUFFER) if tensor.kind == FROZEN else tensor for tensor in offered]
+
+    def layout_of(self, offered: Iterable[TensorSpec], extra: str = "") -> Layout:
+        """Return this run's layout, given a site's tensors."""
+        return make_layout(self.chosen_tensors(offered), self.fragments, extra)
 
     def slots_in(self, length: Length) -> int:
         """Return the most slots before the final round. Tokens, epochs or a stretched interval need fewer."""

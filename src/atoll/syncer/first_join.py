@@ -10,6 +10,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple
 
+from atoll.errors import ConfigError
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello
 from atoll.protocol.plan import Plan, PlanOptions, Purpose, plan_of
@@ -17,13 +18,15 @@ from atoll.protocol.recipe import Recipe
 from atoll.protocol.site_changes import ROUNDS, site_changes
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.bits import PLAIN
-from atoll.tensors.layout import Layout, check_tensors, fragments_of, make_layout
+from atoll.tensors.layout import FROZEN, PARAMETER, Layout, check_tensors, fragments_of, make_layout
 
 PLAN_SETTINGS = (*Length._fields, "recipe_batch_tokens", "learners", "purpose")
 """The owner's settings that belong to the plan. All others are fields of RunConfig."""
 INTERVALS = (6, 12, INTERVAL)
 FRAGMENT_VALUES_MAX = 2**27
 """A shorter interval means fewer and larger fragments. Beyond this size, their buffers would take too much memory."""
+FROZEN_VALUES_MAX = 100_000_000
+"""Frozen parameters travel in fp32 in every round. If they exceed this and the trained ones, the owner must choose."""
 Settings = Mapping[str, Any]
 
 
@@ -70,7 +73,10 @@ def decide_run(settings: Settings, hello: Hello, *, machines: int = 1, has_init:
     is_pretrained = has_init or hello.weights.is_pretrained
     plan = plan_of(hello.proposal, plan_options_in(settings), is_pretrained=is_pretrained)
     config = config_in({**_defaults_for(plan, hello.recipe, settings), **settings})
-    model_values = sum(tensor.size for tensor in hello.tensors)
+    if "frozen" not in settings:
+        config = replace(config, frozen=_choose_frozen(hello))
+    tensors = config.chosen_tensors(hello.tensors)
+    model_values = sum(tensor.size for tensor in tensors)
     if config.stretch_max == STRETCH_MAX and "fragments" not in settings and not config.keep_recipe:
         interval = _choose_interval(_steps_per_site(config, plan, hello.recipe), model_values)
         config = replace(config, interval=interval, stretch_max=STRETCH_MAX * INTERVAL // interval)
@@ -78,9 +84,9 @@ def decide_run(settings: Settings, hello: Hello, *, machines: int = 1, has_init:
         config = replace(config, shards=shard_count(model_values, machines, plan.sites))
     if "fragments" not in settings:
         may_quantize = config.update_bits != (PLAIN,)
-        fragments = fragments_of(hello.tensors, config.interval, config.shards, may_quantize=may_quantize)
+        fragments = fragments_of(tensors, config.interval, config.shards, may_quantize=may_quantize)
         config = replace(config, fragments=fragments)
-    layout = make_layout(hello.tensors, config.fragments, hello.extra)
+    layout = make_layout(tensors, config.fragments, hello.extra)
     if "downloads_max" not in settings:
         config = replace(config, downloads_max=downloads_max_of(layout))
     return NewRun(config, plan, layout)
@@ -98,6 +104,20 @@ def _defaults_for(plan: Plan, recipe: Recipe, settings: Settings) -> dict[str, A
     if recipe.tiny_steps and not settings.get("bits"):
         defaults["payload"] = "fp32"
     return defaults
+
+
+def _choose_frozen(hello: Hello) -> str:
+    """Return the setting `frozen`. Raises ConfigError if averaging would multiply a large model's traffic."""
+    frozen_values = sum(tensor.size for tensor in hello.tensors if tensor.kind == FROZEN)
+    trained_values = sum(tensor.size for tensor in hello.tensors if tensor.kind == PARAMETER)
+    if not frozen_values or hello.weights.is_pretrained:
+        return "base"
+    if frozen_values > max(FROZEN_VALUES_MAX, trained_values):
+        raise ConfigError(
+            f"{frozen_values:,} of the model's parameters are frozen; start the run with --set frozen=base if every "
+            "site loads them from the same base model, or else with --set frozen=average"
+        )
+    return "average"
 
 
 def _steps_per_site(config: RunConfig, plan: Plan, recipe: Recipe) -> float:

@@ -65,8 +65,11 @@ EXTRA_LENGTH_MAX = 8000
 PARAMETER = "parameter"
 BUFFER = "buffer"
 CONSTANT = "constant"
-KINDS = (PARAMETER, BUFFER, CONSTANT)
+FROZEN = "frozen"
+"""A frozen parameter that a site offers. No layout has this kind: a run takes it as a buffer, or not at all."""
+KINDS = (PARAMETER, BUFFER, CONSTANT, FROZEN)
 PYTORCH = "pytorch"
+SAME_BUFFERS = "all must join with the same buffers= and the same frozen layers"
 
 
 PAYLOAD_BYTES = {"bf16": 2, "fp32": 4}
@@ -480,9 +483,9 @@ def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -
     learner = {tensor.name: tensor for tensor in theirs}
     for name in sorted(run.keys() | learner.keys()):
         if name not in learner and run[name].kind != PARAMETER:
-            return f"buffer {name!r} of the run is none of the learner's; all must join with the same buffers="
+            return f"buffer {name!r} of the run is none of the learner's; {SAME_BUFFERS}"
         if name not in run and learner[name].kind != PARAMETER:
-            return f"buffer {name!r} of the learner is none of the run's; all must join with the same buffers="
+            return f"buffer {name!r} of the learner is none of the run's; {SAME_BUFFERS}"
         if name not in learner:
             return f"tensor {run[name].describe()} of the run is missing in the learner's model"
         if name not in run:

@@ -60,6 +60,9 @@ JOBS = [
     case("zero3 bf16", 1, 1),
     case("zero0 fp32", 2, 2),
     *(case(f"zero{stage} bf16 offload frozen", 2, 2) for stage in (2, 3)),
+    case("fsdp tp fixed", 4, 2, 2),
+    case("pipeline fixed streams", 2, 1),
+    case("zero2 fp32 fixed", 2, 2),
     case("any placement streams", 4, 1, 2),
     case("pipeline streams", 2, 1),
     case("zero3 fp32 streams", 2, 2),
@@ -130,6 +133,20 @@ def test_contribution__is_that_of_one_process(start, tmp_path, how, count, data_
         assert (found - expected).norm() <= tolerance(how, parameter) * size, name
     reference.model.load_state_dict(merged, strict=False)
     check_final_losses(ranks, reference.model, how)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("frozen", ["average", "base"])
+def test_frozen_layer__of_sharded_ranks_on_two_machines__follows_the_setting(start, tmp_path, frozen: str) -> None:
+    served = syncer(start, frozen=frozen)
+    ranks = job(start, served, tmp_path / "meet", "fsdp fixed", 3, machines=2)
+    assert all(rank.expect("done") for rank in ranks)
+    assert [process.wait() for process in (*ranks, served)] == [0] * 4
+    merged = load_file(tmp_path / "run" / "model" / "model.safetensors")
+    assert ("layers.2.up.weight" in merged) == (frozen == "average")
+    net = Net(RUN_SEED if frozen == "average" else 0)
+    net.load_state_dict(merged, strict=False)
+    check_final_losses(ranks, net, "fsdp")
 
 
 @pytest.mark.parametrize(

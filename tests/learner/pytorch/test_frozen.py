@@ -1,17 +1,25 @@
-"""Frozen parameters must be the same at all sites."""
+"""Frozen parameters are in the run and its model file, unless they belong to a base model."""
 
 from __future__ import annotations
 
-import time
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 import atoll
-from atoll.errors import DataKindError
+from atoll.errors import DataKindError, RefusedError
+from atoll.learner.pytorch.frozen import frozen_kind
+from atoll.learner.pytorch.names import specs_of
+from atoll.tensors.layout import FROZEN, PARAMETER
 from tests.support.real_runs import address_of
+
+TOKENS = torch.arange(8)
+SHORT = {"steps": 40, "interval": 4, "fragments": 1}
+ENDLESS = SHORT | {"steps": 10**9}
 
 
 def network(seed: int = 0) -> nn.Sequential:
@@ -19,37 +27,107 @@ def network(seed: int = 0) -> nn.Sequential:
     return nn.Sequential(nn.Embedding(8, 16).requires_grad_(False), nn.Linear(16, 8))
 
 
-def train(sites: list[tuple[Any, nn.Module, torch.optim.Optimizer]]) -> None:
-    """Step the sites in turn, until the run is over."""
-    while any(learner.running for learner, _, _ in sites):
-        for learner, model, optimizer in sites:
-            if learner.running:
-                step(learner, model, optimizer)
+def add_frozen(dtype: torch.dtype) -> Callable[[nn.Module], None]:
+    return lambda model: model.register_parameter("extra", nn.Parameter(torch.zeros(4, dtype=dtype), False))
 
 
-def step(learner: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> bool:
-    tokens = torch.randint(8, (8,))
-    optimizer.zero_grad()
-    nn.functional.cross_entropy(model(tokens), tokens).backward()
-    optimizer.step()
-    time.sleep(0.01)
-    return learner.step(8)
+@pytest.mark.parametrize(
+    ("change", "kind"),
+    [
+        (lambda model: None, FROZEN),
+        (lambda model: model.bfloat16(), FROZEN),
+        (lambda model: model.requires_grad_(False), FROZEN),  # A pipeline stage may have nothing else.
+        (add_frozen(torch.int64), FROZEN),
+        (add_frozen(torch.bool), FROZEN),
+        (add_frozen(torch.uint8), None),
+        (add_frozen(torch.float8_e4m3fn), None),
+        (lambda model: model[0].to("meta"), None),
+        (lambda model: setattr(model, "peft_config", {}), None),
+    ],
+)
+def test_a_site__offers_its_frozen_parameters__unless_their_type_shows_a_base(change, kind) -> None:
+    change(model := network())
+    assert frozen_kind(model, exchange_frozen=False) == kind
+    assert frozen_kind(model, exchange_frozen=True) == PARAMETER
 
 
-def join(address: str, seed: int) -> tuple[Any, nn.Module, torch.optim.Optimizer]:
+def test_masks_and_queues__are_not_offered() -> None:
+    model = network()
+    model.mask = nn.Parameter(torch.full((2,), -torch.inf), requires_grad=False)
+    model.queue = nn.Parameter(torch.zeros(2), requires_grad=False)
+    kinds = {spec.name: spec.kind for spec in specs_of(model, frozen=FROZEN)}
+    assert kinds == {"0.weight": FROZEN, "1.weight": PARAMETER, "1.bias": PARAMETER}
+
+
+class Site(NamedTuple):
+    learner: atoll.Learner
+    model: nn.Sequential
+    optimizer: torch.optim.Optimizer
+
+    def step(self) -> bool:
+        tokens = torch.randint(8, (8,))
+        self.optimizer.zero_grad()
+        nn.functional.cross_entropy(self.model(tokens), tokens).backward()
+        self.optimizer.step()
+        return self.learner.step(8)
+
+    def finish(self) -> None:
+        with self.learner:
+            while self.step():
+                pass
+
+
+def join(address: str, seed: int, **arguments: Any) -> Site:
     model = network(seed)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return atoll.join(model, optimizer, address, name=f"site-{seed}"), model, optimizer
+    optimizer = torch.optim.AdamW(model.parameters())
+    return Site(atoll.join(model, optimizer, address, name=f"site-{seed}", **arguments), model, optimizer)
+
+
+def test_sites_with_other_seeds__share_the_frozen_layer__and_so_does_the_model_file(start, tmp_path, caplog) -> None:
+    syncer = start("syncer", settings=SHORT)
+    first = join(address := address_of(syncer), 0)
+    second = join(address, 1)
+    with second.learner:
+        assert torch.equal(second.model[0].weight, network(0)[0].weight)
+        for _ in range(16):
+            first.step()
+            second.step()
+    first.finish()
+    assert syncer.wait() == 0
+    atoll.load(fresh := network(2), tmp_path / "run" / "model")
+    assert torch.equal(fresh[0].weight, network(0)[0].weight)
+    assert torch.equal(fresh(TOKENS), first.model(TOKENS))
+    assert "not in the model file" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_frozen", [False, True])
+def test_an_initial_file__decides_whether_there_is_a_base(start, tmp_path, caplog, has_frozen: bool) -> None:
+    stored = network(1).state_dict() if has_frozen else network(1)[1].state_dict(prefix="1.")
+    save_file(stored, init := tmp_path / "init.safetensors")
+    syncer = start("syncer", settings=SHORT, init=str(init))
+    (site := join(address_of(syncer), 0)).finish()
+    assert syncer.wait() == 0
+    assert torch.equal(site.model[0].weight, network(1 if has_frozen else 0)[0].weight)
+    assert load_file(tmp_path / "run/model/model.safetensors").keys() == stored.keys()
+    assert ("not in the model file (0.weight)" in caplog.text) != has_frozen
+
+
+@pytest.mark.slow
+def test_a_site_that_keeps_the_runs_frozen_layer_local__is_refused(start) -> None:
+    address = address_of(start("syncer", settings=ENDLESS))
+    with join(address, 0).learner, pytest.raises(RefusedError, match=r"'0\.weight'.*the same frozen layers"):
+        join(address, 1, options=atoll.JoinOptions(buffers="local"))
 
 
 @pytest.mark.slow
 def test_a_run_with_a_base_model__stops_a_site_with_another_one(start) -> None:
-    address = address_of(start("syncer", settings={"steps": 2000, "interval": 4, "fragments": 1}))
-    first = join(address, 0)
-    with first[0]:
+    syncer = start("syncer", settings=ENDLESS | {"frozen": "base"})
+    first = join(address := address_of(syncer), 0)
+    with first.learner:
         for _ in range(50):
-            step(*first)
-        second = join(address, 2)
-        with pytest.raises(DataKindError, match="site-2 differs from learner site-0 in its frozen"), second[0]:
-            train([first, second])
-        assert step(*first)
+            first.step()
+        second = join(address, 2)  # Joining takes so long that the first site's report has arrived.
+        with pytest.raises(DataKindError, match="site-2 differs from learner site-0 in its frozen"):
+            second.finish()
+        assert first.step()

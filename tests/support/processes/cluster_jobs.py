@@ -323,6 +323,7 @@ def _pipeline(net: Net, how: str, count: int) -> Job:
 def job_of(how: str, count: int, seed: int = 0) -> Job:
     """Return this rank's part of a job of `count` ranks."""
     net = Net(seed, experts_of(how))
+    net.layers["2"].requires_grad_("fixed" not in how)
     if how.startswith("zero"):
         return Zero(net, int(how[4]), how)
     if "muon" in how:

@@ -60,7 +60,7 @@ def test_other_frozen_parameters__stop_the_learner_that_reports_them_later(froze
     assert not bench.sent_to("a", Refuse)
     refusals = bench.sent_to("b", Refuse)
     assert [refusal.kind for refusal in refusals] == [RefusalKind.DATA] * stops
-    assert all("load the same pretrained model" in refusal.message for refusal in refusals)
+    assert all("load the same base model" in refusal.message for refusal in refusals)
 
 
 @pytest.mark.parametrize("announced", [False, True])

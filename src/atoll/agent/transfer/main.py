@@ -34,7 +34,6 @@ from atoll.common.python_process import cpu_ns, die_with_parent, mark_as_uploade
 from atoll.network.endpoint import Endpoint
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import SharedMemory, plan_of
-from atoll.tensors.layout import make_layout
 
 
 class _TransferWorker:
@@ -49,7 +48,7 @@ class _TransferWorker:
         setup: TransferSetup = await self._orders.get()
         config = RunConfig.from_dict(setup.settings)
         memory = SharedMemory(memory_fd, setup.number)
-        layout = make_layout(setup.tensors, config.fragments)
+        layout = config.layout_of(setup.tensors)
         memory.grow(plan_of(layout, config))
         self._links = local_links(setup.shards, memory, layout, config, self._pipe.send)
         async with asyncio.TaskGroup() as tasks:

@@ -31,7 +31,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RefusalKind, Refuse, Welcome
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.versions import with_own_version
-from atoll.tensors.layout import Layout, make_layout
+from atoll.tensors.layout import Layout
 
 _log = logging.getLogger("atoll")
 PAUSED_WAKE_S = 0.25
@@ -64,7 +64,7 @@ def connect(setup: Setup, deadline_s: float, timers: Timers, check_ranks: CheckR
         welcome = events[0].message
         assert isinstance(welcome, Welcome)
         settings = RunConfig.from_dict(dict(welcome.settings))
-        layout = make_layout(setup.tensors, settings.fragments)
+        layout = settings.layout_of(setup.tensors)
         client.memory.reserve(plan_of(layout, settings))
     except BaseException:
         client.abandon()

@@ -20,7 +20,7 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames
-from atoll.tensors.layout import Fragment, TensorSpec
+from atoll.tensors.layout import PARAMETER, Fragment, TensorSpec
 
 
 class _LateScalar:
@@ -45,7 +45,7 @@ class TorchBackend(ModelBackend):
         model: The script's module.
         buffers: As in `JoinOptions`.
         names: Translates local names into those of the whole model. Default: they are the same.
-        frozen: Whether frozen parameters are exchanged too.
+        frozen: As in `specs_of`.
     """
 
     def __init__(
@@ -54,12 +54,12 @@ class TorchBackend(ModelBackend):
         buffers: str | tuple[str, ...] = "average",
         names: GlobalNames | None = None,
         *,
-        frozen: bool = False,
+        frozen: str | None = None,
     ) -> None:
         self.model = model
-        self.has_frozen = frozen
+        self._frozen = frozen
         self.tensors = HeldBlocks(model, names)
-        exchanged = [parameter for parameter in model.parameters() if parameter.requires_grad or frozen]
+        exchanged = [parameter for parameter in model.parameters() if parameter.requires_grad or frozen == PARAMETER]
         self.devices = {local_of(parameter).device for parameter in exchanged}
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""
@@ -72,7 +72,7 @@ class TorchBackend(ModelBackend):
         return self.gpu_copies is not None or all(device.type == "cpu" for device in self.devices)
 
     def specs(self) -> tuple[TensorSpec, ...]:
-        return specs_of(self.model, self._buffers, self.tensors.names.name, frozen=self.has_frozen)
+        return specs_of(self.model, self._buffers, self.tensors.names.name, frozen=self._frozen)
 
     def read(self, part: Fragment) -> np.ndarray:
         self._before_copy()

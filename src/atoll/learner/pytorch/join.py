@@ -31,11 +31,11 @@ from atoll.learner.pytorch.checks.arguments import (
     name_of_rank,
     optimizers_of,
     warn_of_environment,
-    warn_of_local_state,
 )
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.data.workers import protect_workers
+from atoll.learner.pytorch.frozen import frozen_kind
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.optim.hyperparameters import warn_of_lr_in_tensor
@@ -210,12 +210,12 @@ def _check_and_wrap_model(
     copies_setting()  # This raises an error for a wrong value before anything is started.
     if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
-    backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=options.exchange_frozen)
+    frozen = frozen_kind(model, exchange_frozen=options.exchange_frozen)
+    backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=frozen)
     data_place = None if data_group is None else place_in("data_group", data_group)
     local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)
     if leads:
         warn_of_environment()
-        warn_of_local_state(model, local.specs)
         warn_of_unknown_decay(optimizers)
         warn_of_lr_in_tensor(optimizers)
     return local

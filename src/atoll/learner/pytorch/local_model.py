@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from atoll.learner.action_executor import DONE, PendingCopy
 from atoll.learner.machine.events import ApplyUpdate, CaptureSeed, ModelAction, Revert
 from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.checks.arguments import warn_of_local_state
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
@@ -61,7 +63,7 @@ class LocalModel:
         self.traits = traits_of(optimizers)
         self._gpu_buffer_bytes = gpu_buffer_bytes
         self.specs = backend.specs()
-        """The tensors that take part, with their local names."""
+        """The tensors that this rank offers, with their local names. After `attach`, those that the run has."""
         self._whole_specs = tuple(map(backend.tensors.whole_spec, self.specs))
         self.holding = self._list_held_blocks(data_place)
 
@@ -108,6 +110,9 @@ class LocalModel:
         backend = self.backend
         payload = settings.payload
         self.share = share
+        self._drop_unused_specs(share.whole)
+        if leads:
+            warn_of_local_state(backend.model, self.specs)
         # Only a lone process with the whole model copies directly. Others go through buffers with just their blocks.
         direct = memory if alone and isinstance(memory, SharedMemory) and share.own == share.whole else None
         fast = choose_copies(backend, share.own, payload, direct, self._gpu_buffer_bytes)
@@ -120,6 +125,13 @@ class LocalModel:
         set_constants(backend.tensors, dict(self._own_constants(share.whole, constants)))
         self._layout = self._local_layout(share.whole)
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
+
+    def _drop_unused_specs(self, layout: Layout) -> None:
+        """Forget the frozen parameters that the run has left to a base model."""
+        names = {name for spec in layout.tensors() for name in (spec.name, *spec.aliases)}
+        is_used = [whole.name in names for whole in self._whole_specs]
+        self.specs = tuple(compress(self.specs, is_used))
+        self._whole_specs = tuple(compress(self._whole_specs, is_used))
 
     def reported_parameters(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors whose weight decay this rank reports, with their names in the run.

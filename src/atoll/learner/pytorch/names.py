@@ -3,7 +3,7 @@
 Names are those of the plain model; prefixes of wrappers are removed. Compiled, data-parallel and plain learners can
 therefore train one model, and its file loads into any of them. Trainable parameters take part, and so do buffers that a
 `state_dict` contains: floating-point buffers are averaged, integers keep their values of version 0 (R29). Frozen
-parameters and everything else remain local to each learner.
+parameters can be offered to the run (frozen.py). Everything else remains local to each learner.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from atoll.tensors.layout import (
     CONSTANT_BYTES,
     CONSTANTS_BYTES_MAX,
     DTYPES,
+    FROZEN,
     KINDS,
     PARAMETER,
     Fragment,
@@ -105,7 +106,7 @@ class _NamedTensor:
     tensor: Tensor
 
 
-def _tensors_by_kind(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_NamedTensor]]:
+def _tensors_by_kind(model: nn.Module, *, frozen: str | None = None) -> dict[str, list[_NamedTensor]]:
     """Return the tensors of each kind, sorted by name. A tensor that is both buffer and parameter is a parameter."""
     found: dict[str, dict[Hashable, _NamedTensor]] = {kind: {} for kind in KINDS}
     parameters = set()
@@ -122,7 +123,8 @@ def _tensors_by_kind(model: nn.Module, *, frozen: bool = False) -> dict[str, lis
     order = name_order(model)
     kinds = {}
     for kind, named_tensors in found.items():
-        chosen = [named for identity, named in named_tensors.items() if kind == PARAMETER or identity not in parameters]
+        is_parameter = kind in (PARAMETER, FROZEN)
+        chosen = [named for identity, named in named_tensors.items() if is_parameter or identity not in parameters]
         for named in chosen:
             named.names.sort(key=order)
         kinds[kind] = sorted(chosen, key=lambda named: named.names[0])
@@ -141,11 +143,19 @@ def _dtype(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: bool) -> str | None:
+def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: str | None) -> str | None:
     """Return the kind of a tensor, or None if it remains local to the learner."""
-    if not ref.buffer:
-        is_exchanged = tensor.requires_grad or (frozen and _dtype(tensor) in DTYPES)
-        return PARAMETER if is_exchanged else None
+    if ref.buffer:
+        return _kind_of_buffer(tensor)
+    if tensor.requires_grad or (frozen == PARAMETER and _dtype(tensor) in DTYPES):
+        return PARAMETER
+    if frozen != FROZEN or _dtype(tensor) not in DTYPES:
+        return None
+    is_sharded = hasattr(tensor, "placements")  # Reading its values would need all ranks.
+    return FROZEN if is_sharded or _kind_of_buffer(tensor) == BUFFER else None
+
+
+def _kind_of_buffer(tensor: Tensor) -> str | None:
     if not tensor.numel() or tensor.is_sparse or tensor.is_quantized:
         return None
     if _dtype(tensor) in CONSTANT_BYTES:
@@ -171,7 +181,7 @@ def specs_of(
     buffers: str | tuple[str, ...] = "average",
     global_name: Callable[[str], str] = str,
     *,
-    frozen: bool = False,
+    frozen: str | None = None,
 ) -> tuple[TensorSpec, ...]:
     """Return the tensors of `model` that take part in a run, sorted by name.
 
@@ -182,7 +192,7 @@ def specs_of(
         model: The model.
         buffers: As in `JoinOptions`.
         global_name: Returns a tensor's name in the whole model, which the patterns of `buffers` must match.
-        frozen: Whether to include frozen parameters.
+        frozen: The kind that frozen parameters get, PARAMETER or FROZEN. Default: they are left out.
     """
     named_tensors = _tensors_by_kind(model, frozen=frozen)
     embeddings = _embedding_weights(model)
@@ -201,6 +211,7 @@ def specs_of(
         return shares_buffer(buffers, global_name(named.names[0]))
 
     specs += [_buffer_spec(named) for named in named_tensors[BUFFER] if is_shared(named)]
+    specs += [_buffer_spec(named, FROZEN) for named in named_tensors[FROZEN] if is_shared(named)]
     specs += _constants([named for named in named_tensors[CONSTANT] if is_shared(named)])
     return tuple(sorted(specs, key=lambda spec: spec.name))
 

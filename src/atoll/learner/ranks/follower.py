@@ -54,7 +54,6 @@ from atoll.protocol.messages import Report, SessionId
 from atoll.protocol.reasons import Reason
 from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.protocol.site_link.frames import LinkLostError
-from atoll.tensors.layout import make_layout
 
 _log = logging.getLogger("atoll")
 
@@ -117,7 +116,7 @@ class FollowerRank:
         self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
         self.settings = RunConfig.from_dict(session_start.settings)
         self.plan = session_start.plan
-        share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
+        share = Share(self.settings.layout_of(role.tensors), role.blocks)
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)
         self._executor = RankExecutor(self.local, self._connections.rank, self.timers, self._report_when_stored)

@@ -47,7 +47,7 @@ from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.messages import Report, SiteNetwork
 from atoll.protocol.reasons import Reason
-from atoll.tensors.layout import PAYLOAD_BYTES
+from atoll.tensors.layout import PAYLOAD_BYTES, Layout
 
 
 class LeaderRank:
@@ -87,16 +87,21 @@ class LeaderRank:
         prepared = prepare_join(role.tensors, arguments, optimizer=self.local.traits, data_ranks=role.data_ranks)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         blocks = [role.blocks for role in self._roles]
-        routes = routes_of(blocks, self._connections.machines)
-        self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))
+        self._routes = routes_of(blocks, self._connections.machines)
+        self._group.scatter(list(zip(self._roles[1:], self._routes[1:], strict=True)))
         self._group.close()
         self._connections.use_trees()
         self._group = RankGroup(self._connections.links)
-        self._connections.open_route(routes[0])
-        count_values = partial(busiest_values, routes, blocks, self._connections.machines)
+        self._connections.open_route(self._routes[0])
+        return prepared
+
+    def _count_round_values(self, layout: Layout) -> None:
+        """Count what the busiest machine moves per round. The run may have left out frozen parameters."""
+        names = {tensor.name for tensor in layout.tensors()}
+        blocks = [tuple(block for block in role.blocks if block.name in names) for role in self._roles]
+        count_values = partial(busiest_values, self._routes, blocks, self._connections.machines)
         self._plain_round_values = count_values(is_quantized=False)
         self._quantized_round_values = count_values(is_quantized=True)
-        return prepared
 
     def _add_site_network(self, report: Report) -> Report:
         """Add the measured rate between this learner's machines, and what the busiest one moves per round."""
@@ -120,6 +125,7 @@ class LeaderRank:
         )
         self._group.send(session_start, descriptors=(memory.fd,))
         self._group.memory = memory
+        self._count_round_values(layout)
         share = Share(layout, self._roles[0].blocks)
         self.local.attach(share, settings, welcome.plan, memory, constants, leads=True)
         self._connections.serve(layout, settings.payload, memory)

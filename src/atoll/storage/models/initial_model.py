@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -50,6 +50,12 @@ def check_fits(path: Path, layout: Layout) -> None:
         for fragment in layout.fragments:
             for spec in fragment.tensors:
                 _checked_name(file, spec.whole, path)
+
+
+def has_tensors(path: Path, specs: Iterable[TensorSpec]) -> bool:
+    """Return whether the file has a tensor for each of these."""
+    with _open_init_model(path) as file:
+        return all(_find_name(file, spec) is not None for spec in specs)
 
 
 def load_fragment(path: Path, fragment: Fragment, spans: Sequence[tuple[int, int]] = ()) -> np.ndarray:

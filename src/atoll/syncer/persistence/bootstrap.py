@@ -33,7 +33,13 @@ from atoll.storage.directory.run_directory import (
     read_settings,
 )
 from atoll.storage.directory.terms import Term, beating, release
-from atoll.storage.models.initial_model import check_fits, check_model_file, unused_names, with_constants_of
+from atoll.storage.models.initial_model import (
+    check_fits,
+    check_model_file,
+    has_tensors,
+    unused_names,
+    with_constants_of,
+)
 from atoll.storage.tape.files import Past, is_closed, load_past, outage_ns
 from atoll.storage.tape.records import RunLine
 from atoll.storage.tape.states import Phase
@@ -42,8 +48,13 @@ from atoll.syncer.first_join import NewRun, decide_run
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory
 from atoll.syncer.options import SyncerOptions
-from atoll.tensors.layout import Layout, balance_warning
+from atoll.tensors.layout import FROZEN, Layout, balance_warning
 from atoll.tensors.shard_parts import parts_of, shares_of
+
+FROZEN_TRAVEL = (
+    "the model's frozen parameters travel in every round, so that all sites and the model file have the same ones; "
+    "if every site loads them from one base model, a new run with --set frozen=base saves that traffic"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +185,9 @@ class Bootstrap:
         """Return the run for its first learner. Raises AtollError if this machine cannot serve it."""
         options = self._options
         settings = {**options.settings, "run_id": options.config.run_id}
+        frozen = [tensor for tensor in hello.tensors if tensor.kind == FROZEN]
+        if options.init is not None and not has_tensors(options.init, frozen):
+            settings.setdefault("frozen", "base")  # The file was trained on top of a base model.
         config, plan, layout = decide_run(settings, hello, machines=options.machines, has_init=options.init is not None)
         check_memory(config, layout, plan.sites, options.placement_for(config), options.memory_bytes)
         check_disk(options.run_dir, layout)
@@ -185,6 +199,8 @@ class Bootstrap:
 
     def _warnings(self, config: RunConfig, layout: Layout) -> tuple[str, ...]:
         lines = [balance_warning(layout)]
+        if config.frozen == "average" and "frozen" not in self._options.settings:
+            lines.append(FROZEN_TRAVEL)
         unused = unused_names(self._options.init, layout) if self._options.init is not None else []
         if unused:
             names = ", ".join(unused[:3]) + (", ..." if len(unused) > 3 else "")

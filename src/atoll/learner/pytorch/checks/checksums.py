@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import math
 import zlib
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -43,11 +44,11 @@ class FrozenChecksums:
     """Signatures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
 
     Unused parameters may differ, such as those of a disabled adapter, or of a head that PEFT has replaced. So may
-    those that the script changes, such as a teacher's.
+    those that the script changes, such as a teacher's, and those in `exchanged`, which get the run's values.
     """
 
-    def __init__(self, model: nn.Module) -> None:
-        self._signatures = _frozen_signatures(model)
+    def __init__(self, model: nn.Module, exchanged: Iterable[Tensor] = ()) -> None:
+        self._signatures = _frozen_signatures(model, set(map(id, exchanged)))
         self._watches = {model: _CallWatch(model)} if self._signatures else {}
         self._steps = 0
         self.checksums: tuple[float, ...] = ()
@@ -114,10 +115,11 @@ class _Signature(NamedTuple):
         return not self.tolerance and _signature(self.module, self.parameter).value != self.value
 
 
-def _frozen_signatures(model: nn.Module) -> list[_Signature]:
+def _frozen_signatures(model: nn.Module, exchanged_ids: set[int]) -> list[_Signature]:
     """Return a signature for each of up to TENSORS frozen parameters."""
     by_name = dict(model.named_parameters())
     frozen = [by_name[name] for name in sorted(by_name) if not by_name[name].requires_grad]
+    frozen = [parameter for parameter in frozen if id(parameter) not in exchanged_ids]
     if not frozen:
         return []
     owners = {id(parameter): module for module in model.modules() for parameter in module.parameters(recurse=False)}

@@ -65,9 +65,11 @@ class Diagnostics:
         model = backend.model
         self._may_sample = leads and backend.reads_without_waiting
         steps_model_weights = self._may_sample and not backend.tensors.has_masters
-        has_local_base = self._may_sample and not backend.has_frozen
+        exchanged = (backend.tensors.tensor(spec.name) for fragment in layout.fragments for spec in fragment.tensors)
         self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
-        self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=has_local_base)
+        self._frozen = Guarded(
+            "different frozen weights", lambda: FrozenChecksums(model, exchanged), enabled=self._may_sample
+        )
         self._optimizer = Guarded(
             "weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=steps_model_weights
         )

@@ -122,7 +122,7 @@ class ModelMonitor:
         trained = sorted(name for name in new if identity_of(trainable[name]) in updated)
         if trained:
             raise OptimizerError(
-                f"{_quote(trained)} was unfrozen or added during training, so the run's model would lack it; create "
+                f"{_quote(trained)} was unfrozen or added during training, so the run would not train it; create "
                 "all parameters first, and start a new run with options=atoll.JoinOptions(exchange_frozen=True) in "
                 "atoll.join or AtollCallback"
             )

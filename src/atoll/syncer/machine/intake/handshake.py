@@ -56,11 +56,10 @@ class Handshake:
         """Return a refusal if the learner's tensors are not the run's."""
         if hello.fingerprint == self._layout.fingerprint:
             return None
-        tensors = self._layout.tensors()
-        difference = first_difference(tensors, hello.tensors)
+        difference = first_difference(self._layout.tensors(), self._ctx.config.chosen_tensors(hello.tensors))
         if difference:
             return Refuse(RefusalKind.LAYOUT, f"{difference}; {OTHER_MODEL}")
-        if hello.fingerprint != fingerprint(tensors, hello.extra):
+        if hello.fingerprint != fingerprint(hello.tensors, hello.extra):
             return Refuse(RefusalKind.LAYOUT, "the models' fingerprints differ; install the same version")
         return None
 

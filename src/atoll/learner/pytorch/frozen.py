@@ -1,0 +1,31 @@
+"""Decides whether a site offers its frozen parameters. `syncer/first_join.py` decides whether the run takes them."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from atoll.learner.pytorch.checks.arguments import has_peft_adapter
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.local_tensors import local_of
+from atoll.tensors.layout import FROZEN, PARAMETER
+
+
+def frozen_kind(model: nn.Module, *, exchange_frozen: bool) -> str | None:
+    """Return the kind of tensor as which the frozen parameters are offered, or None if they are a base model."""
+    if exchange_frozen:
+        return PARAMETER
+    frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
+    if has_peft_adapter(model) or any(map(_is_quantized, frozen)) or any(map(zero.is_partitioned, frozen)):
+        return None
+    trained_devices = {local_of(parameter).device for parameter in model.parameters() if parameter.requires_grad}
+    frozen_devices = {local_of(parameter).device for parameter in frozen}
+    has_values = torch.device("meta") not in frozen_devices
+    is_offloaded = bool(trained_devices and frozen_devices - trained_devices)
+    return FROZEN if has_values and not is_offloaded else None
+
+
+def _is_quantized(parameter: Tensor) -> bool:
+    is_packed = getattr(parameter, "quant_state", None) is not None  # bitsandbytes can keep its 4 bits in floats.
+    has_one_byte = parameter.element_size() == 1 and parameter.dtype is not torch.bool
+    return is_packed or has_one_byte or type(local_of(parameter.data)) is not Tensor
