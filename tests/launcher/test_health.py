@@ -17,10 +17,13 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.remote import run_watch
 from atoll.monitor.remote.options_query import query_options
 from atoll.monitor.view.reader import fold_run
+from atoll.storage.tape.records import CheckpointLine
+from atoll.syncer.machine.lifecycle.checkpoints import KEPT
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.joining import small_model
 from tests.support.launched_runs import FAST, SCRIPT, merges, workers_of
+from tests.support.real_runs import lines_of
 
 
 def get(url: str) -> str:
@@ -73,9 +76,11 @@ def test_a_loss_spike__ends_with_the_rollback_that_its_alert_names(start_atoll, 
     wait_for(lambda: len(merges(run)) > 40, "the first merges", of=process)
     spike.touch()
     wait_for(lambda: "spiked" in status(fold_run(run)).headline, "the alert", of=process)
+    [remedy] = re.findall(r"`atoll (rollback .*?)`", " ".join(status(fold_run(run)).warnings))
+    saved = len(lines_of(run, CheckpointLine))
+    wait_for(lambda: len(lines_of(run, CheckpointLine)) > saved + 2 * KEPT, "newer checkpoints", of=process)
     assert main(["pause", str(run)]) == 0
     spike.unlink()
-    [remedy] = re.findall(r"`atoll (rollback .*?)`", " ".join(status(fold_run(run)).warnings))
     assert main(shlex.split(remedy.replace("RUN", str(run)))) == 0
     assert main(["resume", str(run)]) == 0
     merged = len(merges(run))

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from atoll.monitor.analysis.diagnostics import findings, summary_findings
 from atoll.monitor.analysis.finding import Finding, FindingKind
+from atoll.monitor.analysis.loss_problems import KEPT_FOR_SPIKES, checkpoints_before_spikes
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.console_lines import ConsoleLines
@@ -30,6 +31,7 @@ from atoll.storage.tape.records import (
     SessionEndLine,
     SettingsLine,
 )
+from atoll.syncer.machine.events import CheckpointsNamed
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.support.world_tapes import equal, tape_of
@@ -273,3 +275,61 @@ def test_sites_that_recover_one_by_one__have_one_spike() -> None:
     lines = with_losses(world_at(35), lambda name, at_s: 9.9 if begins_s[name] < at_s < ends_s[name] else 2.8)
     [note] = summary_findings(fold(lines), "run")
     assert note.text.endswith("and recovered")
+
+
+def stored_names(world: World) -> set[str]:
+    return {checkpoint.name for checkpoint in world.syncer.snapshot().committed.checkpoints}
+
+
+def test_the_checkpoint_that_an_alert_names__stays_until_a_day_after_the_recovery() -> None:
+    world = World(seed=1, learners=equal(2), fragments=4, interval=8, steps=60_000)
+    train_until(world, 25)
+    loss = spike_between(20, 100)
+    [name] = checkpoints_before_spikes(fold(with_losses(world, loss)))
+    world.syncer.feed(CheckpointsNamed(frozenset({name})))
+    train_until(world, 200)
+    assert name in stored_names(world)
+    view = fold(with_losses(world, loss))
+    assert view.spikes.spikes[0].is_over
+    view.silent_s = ALERT_S - 200
+    assert checkpoints_before_spikes(view) == {name}
+    view.silent_s = ALERT_S
+    world.syncer.feed(CheckpointsNamed(checkpoints_before_spikes(view)))
+    train_until(world, 260)
+    assert name not in stored_names(world)
+
+
+def test_a_loss_that_stays_high__keeps_its_checkpoint__until_a_rollback() -> None:
+    world = world_at(40)
+    loss = spike_between(20, 40)
+    view = fold(with_losses(world, loss))
+    view.silent_s = 7 * ALERT_S
+    [name] = checkpoints_before_spikes(view)
+    [target] = [each for each in world.syncer.snapshot().committed.checkpoints if each.name == name]
+    assert world.syncer.roll_back(target, ReasonCode.ROLLED_BACK)
+    train_until(world, 50)
+    assert not checkpoints_before_spikes(fold(with_losses(world, loss)))
+
+
+def test_many_spikes__keep_a_bounded_number_of_checkpoints() -> None:
+    world = World(seed=1, learners=equal(2), fragments=4, interval=8, steps=60_000)
+    train_until(world, 160)
+    view = fold(with_losses(world, lambda _, at_s: 9.9 if at_s % 20 > 16 else 2.8))
+    view.lifecycle.checkpoint_slots = {f"{slot:05d}": slot for slot in range(view.progress.closed_slot)}
+    assert len(view.spikes.spikes) > KEPT_FOR_SPIKES == len(checkpoints_before_spikes(view))
+
+
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(("damage", "is_over"), [(0.0, True), (0.14, False)])
+def test_recovered__means_back_on_the_earlier_trend(damage: float, is_over: bool, seed: int) -> None:
+    """With damage, the loss still falls below its level before the spike."""
+    chance = random.Random(seed)
+    spikes = LossSpikes()
+    for slot in range(1, 200):
+        loss = 1.2 + 6 * slot**-0.3 + chance.gauss(0, 0.02)
+        if slot > 80:
+            loss = loss * (1 + damage) + 12 * 0.8 ** (slot - 81)
+        spikes.add_loss("a", loss, slot * S, slot)
+    [spike] = spikes.spikes
+    assert spike.is_over == is_over
+    assert loss < spike.usual_loss + 0.03 + damage / 2

@@ -22,6 +22,7 @@ from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import EXPECTED_LEARNERS_HELP, RunOptions
 from atoll.launcher.preflight import where_to_listen
 from atoll.launcher.process_registry import register_syncer, report_listening
+from atoll.monitor.analysis.loss_problems import checkpoints_before_spikes
 from atoll.monitor.remote.remote_status import public_status
 from atoll.protocol.channel import addresses_in, format_address
 from atoll.protocol.config import settings_of
@@ -167,6 +168,7 @@ def syncer_options_of(
         on_record=reporter.on_record,
         on_store_problem=reporter.on_store_problem,
         on_notice=console.warn,
+        named_checkpoints=lambda: checkpoints_before_spikes(console.view),
         status=reporter.status,
     )
 

@@ -35,11 +35,12 @@ from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import gone_text
 from atoll.storage.directory.site_tickets import SiteTicket
-from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
+from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, ReportLine, SessionEndLine
 from atoll.storage.tape.states import Phase
 from atoll.syncer.led_run import LedRun
 from atoll.syncer.lifetime import Interlude, Lifetime, TermEnd
 from atoll.syncer.machine.events import (
+    CheckpointsNamed,
     CloseStream,
     Commit,
     CommitDone,
@@ -139,6 +140,7 @@ class SyncerServer:
         self._run = LedRun(options, self._bootstrap, self._runner)
         self._pauses = Pauses(self._begin_pause, options.on_signal, options.on_review)
         self._callbacks = SafeCallbacks()
+        self._named_checkpoints: frozenset[str] = frozenset()
         self._log_once = LogOnce(self._notice)
         self._throttled_log = ThrottledLog(self._show)
         self._reserve = DescriptorReserve()
@@ -361,6 +363,7 @@ class SyncerServer:
                 self._shards.perform(action)
                 if isinstance(action, Save):
                     self._observers.checkpoint_begins()
+                    self._keep_named_checkpoints()
 
     def _perform_outward(self, action: Outward) -> None:
         """Carry out an action that other processes can see. The tape lines that it depends on are stored by now."""
@@ -383,11 +386,19 @@ class SyncerServer:
         """Append a line to the tape, and react if it ends a session or the training."""
         self._tape_writer.write(record, sync=sync)
         self._on_record(record)
-        if isinstance(record, SessionEndLine):
+        if isinstance(record, ReportLine):
+            self._keep_named_checkpoints()
+        elif isinstance(record, SessionEndLine):
             self._shards.session_over(record.session)
         elif isinstance(record, PhaseLine) and record.phase == Phase.FINISHED:
             assert self._export is not None
             self.lifetime.spawn(self._export.write_early())
+
+    def _keep_named_checkpoints(self) -> None:
+        names = self._options.named_checkpoints()
+        if names != self._named_checkpoints:
+            self._named_checkpoints = names
+            self._runner.dispatch(CheckpointsNamed(names))
 
     def _on_record(self, record: Record) -> None:
         if self._options.on_record is not None:

@@ -103,6 +103,8 @@ class SyncerOptions:
     """Called when the store begins to fail, and with None when it works again."""
     on_notice: Callable[[str], None] | None = None
     """Called with each message for the user, which otherwise goes to stderr."""
+    named_checkpoints: Callable[[], frozenset[str]] = frozenset
+    """Returns the checkpoints that alerts name, given the records so far. Called in the event loop."""
     status: Callable[[], Awaitable[bytes]] | None = None
     """Returns the status for sites, as JSON. Called in the event loop."""
     versions: Mapping[str, str] = field(default_factory=dict)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from atoll.monitor.analysis.finding import Finding, FindingKind, note_past_problem
 from atoll.monitor.view.run_view import RunView
@@ -15,6 +16,8 @@ RISE_OF_BEST = 0.2
 NOISE_SHARE = 0.05
 NOISE_MAX = 0.05
 NOISE_RESULTS = 10
+KEPT_FOR_SPIKES = 4
+"""Limit on the checkpoints that spikes keep. Those that last come first, and then the newest."""
 
 
 def find_spikes(view: RunView, run: str) -> Iterator[Finding]:
@@ -33,17 +36,30 @@ def find_spikes(view: RunView, run: str) -> Iterator[Finding]:
             yield Finding(FindingKind.SPIKE, text, learner=spike.learner, brief="the training loss has spiked")
 
 
-def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
+def checkpoints_before_spikes(view: RunView) -> frozenset[str]:
+    """Return the checkpoints that the syncer must keep: those before spikes that last, or ended within a day."""
+    spikes = [spike for spike in view.spikes.spikes if not spike.is_over or view.age_s(spike.recovered_ns) < ALERT_S]
+    spikes.sort(key=lambda spike: (spike.is_over, -spike.start_ns))
+    names = dict.fromkeys(filter(None, (_checkpoint_before(view, spike) for spike in spikes)))
+    return frozenset(islice(names, KEPT_FOR_SPIKES))
+
+
+def _checkpoint_before(view: RunView, spike: Spike) -> str | None:
     # A merge shows in the loss up to a round later, so the checkpoint must be that much older.
     newest_slot = max(0, spike.calm_slot - view.fragments)
-    slots = [slot for slot in view.lifecycle.checkpoint_slots.values() if slot <= newest_slot]
-    if not slots and view.phase is ObservedPhase.OVER:
+    earlier = [(slot, name) for name, slot in view.lifecycle.checkpoint_slots.items() if slot <= newest_slot]
+    return max(earlier)[1] if earlier else None
+
+
+def _spike_remedy(view: RunView, spike: Spike, run: str) -> str:
+    checkpoint = _checkpoint_before(view, spike)
+    if checkpoint is None and view.phase is ObservedPhase.OVER:
         return "no checkpoint from before it is left"
-    if not slots:
+    if checkpoint is None:
         present_scale = 1.0 if view.config is None else view.config.lr_scale
         lr_scale = max(LR_SCALE_MIN, present_scale / 2)
         return f"no checkpoint from before it is left; if it lasts, use `atoll set {run} lr-scale={lr_scale:g}`"
-    commands = _rollback_commands(view, run, target=f"{max(slots)} --skip-data")
+    commands = _rollback_commands(view, run, target=f"{view.lifecycle.checkpoint_slots[checkpoint]} --skip-data")
     return f"if it lasts, return to the checkpoint before it with {commands}"
 
 

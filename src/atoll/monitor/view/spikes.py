@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import pairwise
+from math import log
 from statistics import median
 
 from atoll.monitor.view.sessions import SOURCES_MAX
@@ -34,6 +35,10 @@ FAR_LARGER_FACTOR = 2
 ALERT_S = 24 * 3600.0
 """Time after which a loss that stays high counts as the usual one, so that further spikes are found."""
 SPIKES_MAX = 16
+TREND_SHARE = 0.5
+"""A loss is back on its trend with this share of the fall that the trend predicts. Real curves flatten."""
+TOLERANCE_MIN = 0.01
+"""A loss is back on its trend if it exceeds it by at most its usual noise, or by this share."""
 
 
 class SpikeState(Enum):
@@ -42,6 +47,20 @@ class SpikeState(Enum):
     RECENT = auto()
     STAYED_HIGH = auto()
     RECOVERED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """How the loss would have gone on without a spike. It falls with the logarithm of the slot."""
+
+    slot: float
+    loss: float
+    """The loss at that slot, with a margin for its noise."""
+    fall: float
+    """How much it falls while the slot grows by a factor of e."""
+
+    def at(self, slot: int) -> float:
+        return self.loss - self.fall * log(max(1.0, slot / self.slot))
 
 
 @dataclass(slots=True)
@@ -54,9 +73,10 @@ class Spike:
     """Newest closed slot at the learner's last usual loss."""
     usual_loss: float
     peak_loss: float
-    recovered_loss: float
+    forecast: Forecast
     """The spike is over once the loss is below this, and no other learner's loss is still high."""
     state: SpikeState = SpikeState.RECENT
+    recovered_ns: int = 0
 
     @property
     def is_over(self) -> bool:
@@ -70,6 +90,8 @@ class LossTrend:
     newest: list[float] = field(default_factory=list)
     earlier: list[float] = field(default_factory=list)
     """The losses before `newest`, without those of a spike."""
+    slots: list[int] = field(default_factory=list)
+    """The slots of the losses in `earlier`. Older entries may precede them."""
     calm_slot: int = 0
     sources: set[int] = field(default_factory=set)
     """The sources of shared data that the learner has read."""
@@ -77,13 +99,14 @@ class LossTrend:
     _follows_spike: bool = False
     """Whether the oldest loss in `newest` may be the last one of a spike, which the median no longer shows."""
 
-    def add(self, loss: float) -> None:
+    def add(self, loss: float, slot: int) -> None:
         if len(self.newest) == SMOOTHED_REPORTS:
             is_kept = not self.is_spiking and not self._follows_spike
             self._follows_spike = self.is_spiking
             oldest = self.newest.pop(0)
             if is_kept:
                 self.earlier = [*self.earlier, oldest][-NOISE_REPORTS:]
+                self.slots = [*self.slots, max(1, slot)][-NOISE_REPORTS:]
         elif self.has_risen(loss):  # The level has changed with a restart.
             self.earlier = []
         self.newest.append(loss)
@@ -106,8 +129,15 @@ class LossTrend:
         return max(least_rise, min(NOISE_FACTOR * noise, record_rise))
 
     @property
-    def recovered_loss(self) -> float:
-        return self.usual_loss + self.allowed_rise / 2
+    def forecast(self) -> Forecast:
+        """The trend of the earlier losses. Its fall is that between their two halves, beyond their noise."""
+        half = len(self.earlier) // 2
+        noise = median(abs(after - before) for before, after in pairwise(self.earlier))
+        fall = median(self.earlier[-2 * half : -half]) - median(self.earlier[-half:]) - noise
+        span = log(median(self.slots[-half:]) / median(self.slots[-2 * half : -half]))
+        rate = TREND_SHARE * fall / span if fall > 0 and span > 0 else 0.0
+        loss = median(self.earlier[-USUAL_REPORTS:])
+        return Forecast(median(self.slots[-USUAL_REPORTS:]), loss + max(noise, TOLERANCE_MIN * abs(loss)), rate)
 
     def has_risen(self, loss: float, share: float = 1.0) -> bool:
         """Return whether a loss exceeds the usual one by this share of the allowed rise."""
@@ -138,18 +168,19 @@ class LossSpikes:
         """Add the mean loss of a learner's newest report. `slot` is the newest closed one."""
         self._accept_old_spike(now_ns)
         trend = self.trends.setdefault(name, LossTrend())
-        trend.add(loss)
+        trend.add(loss, slot)
         if not trend.has_risen(loss, CALM_SHARE):
             trend.calm_slot = slot
         recent = self._recent_spike()
         if recent is not None:
             self._raise_peak(recent, name, trend)
         elif trend.is_spike(min(trend.newest)):  # Two hard batches in a row are still noise.
-            self.spikes.append(Spike(name, now_ns, trend.calm_slot, trend.usual_loss, trend.loss, trend.recovered_loss))
+            self.spikes.append(Spike(name, now_ns, trend.calm_slot, trend.usual_loss, trend.loss, trend.forecast))
             del self.spikes[:-SPIKES_MAX]
         for spike in self.spikes:
-            if self._has_recovered(spike, name, trend):
+            if self._has_recovered(spike, name, trend, slot):
                 spike.state = SpikeState.RECOVERED
+                spike.recovered_ns = now_ns
 
     def _recent_spike(self) -> Spike | None:
         return next((spike for spike in self.spikes if spike.state is SpikeState.RECENT), None)
@@ -171,10 +202,10 @@ class LossSpikes:
             spike.learner = name
             spike.usual_loss = trend.usual_loss
             spike.peak_loss = trend.loss
-            spike.recovered_loss = trend.recovered_loss
+            spike.forecast = trend.forecast
 
-    def _has_recovered(self, spike: Spike, name: str, trend: LossTrend) -> bool:
-        if spike.is_over or not self._is_measured_by(spike, name) or trend.loss >= spike.recovered_loss:
+    def _has_recovered(self, spike: Spike, name: str, trend: LossTrend, slot: int) -> bool:
+        if spike.is_over or not self._is_measured_by(spike, name) or trend.loss > spike.forecast.at(slot):
             return False
         return not any(other.is_spiking for other in self.trends.values() if not other.is_offline)
 

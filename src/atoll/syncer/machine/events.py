@@ -234,6 +234,13 @@ class StopRequested:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckpointsNamed:
+    """Alerts name these checkpoints as the way back, so they stay until the next such event."""
+
+    names: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
 class PauseRequested:
     """The syncer must save the run, and give up its term."""
 
@@ -259,6 +266,15 @@ class ClockJumped:
     gap_ns: int
 
 
+OperatorEvent = (
+    SettingsRequested
+    | SiteLockedOut
+    | TicketsChecked
+    | StopConfirmed
+    | StopRequested
+    | PauseRequested
+    | CheckpointsNamed
+)
 SyncerEvent = (
     Started
     | StreamOpened
@@ -277,12 +293,7 @@ SyncerEvent = (
     | ShardBack
     | ShardSilence
     | Wake
-    | SiteLockedOut
-    | TicketsChecked
-    | StopConfirmed
-    | StopRequested
-    | PauseRequested
-    | SettingsRequested
+    | OperatorEvent
     | ClockJumped
 )
 

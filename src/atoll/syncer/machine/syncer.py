@@ -43,6 +43,7 @@ from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import (
     BulkProgress,
+    CheckpointsNamed,
     ClockJumped,
     CloseStream,
     CommitDone,
@@ -50,6 +51,7 @@ from atoll.syncer.machine.events import (
     FromShard,
     Loaded,
     MergeDone,
+    OperatorEvent,
     PauseRequested,
     Received,
     Saved,
@@ -221,14 +223,13 @@ class Syncer:
                 | StopConfirmed()
                 | StopRequested()
                 | PauseRequested()
+                | CheckpointsNamed()
             ):
                 self._on_operator_event(event)
             case _:
                 self._on_shard_event(event)
 
-    def _on_operator_event(
-        self, event: SettingsRequested | SiteLockedOut | TicketsChecked | StopConfirmed | StopRequested | PauseRequested
-    ) -> None:
+    def _on_operator_event(self, event: OperatorEvent) -> None:
         match event:
             case SettingsRequested():
                 self.finish.change_settings(event)
@@ -243,6 +244,8 @@ class Syncer:
                 self.finish.stop()
             case PauseRequested():
                 self._early_end.pause(holds_sites=event.holds_sites, restarts_sites=event.restarts_sites)
+            case CheckpointsNamed():
+                self._checkpoints.named = event.names
 
     # ------------------------------------------------------------ the loop
 

@@ -22,7 +22,7 @@ from atoll.syncer.machine.model.shards import Shards
 from atoll.syncer.machine.slots.engine import SlotEngine
 
 KEPT = 5
-"""Number of checkpoints to keep, not counting those that can undo a rollback or a change of the recipe."""
+"""Number of checkpoints to keep, not counting those that can undo a rollback, a change of the recipe or a spike."""
 KEPT_STAGES = 2
 """Number of earlier stages that each keep their last checkpoint."""
 BUDGET_BYTES_PER_S = 20_000_000
@@ -84,6 +84,8 @@ class Checkpoints:
         """Names of the checkpoints that could not be loaded."""
         self.unreadable: set[str] = set()
         """Names of those damaged checkpoints whose files are only missing or unreadable, and so may come back."""
+        self.named: frozenset[str] = frozenset()
+        """Names of the checkpoints to which an alert tells the owner to return."""
         self._number = 0
         self._saving: Checkpoint | None = None
         self._seeder = ""
@@ -230,7 +232,8 @@ class Checkpoints:
         """Return the names of the checkpoints to remove.
 
         The previous full checkpoint stays, in case `new` is damaged. So does the last checkpoint of each recent
-        stage, so that a correction of a change does not remove the state from before the mistake.
+        stage, so that a correction of a change does not remove the state from before the mistake. So do those
+        that alerts name.
         """
         others = [
             checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != CheckpointKind.UNDO
@@ -240,9 +243,10 @@ class Checkpoints:
         last_by_stage = {checkpoint.plan.stage: checkpoint for checkpoint in self.usable() if checkpoint.full}
         last_by_stage.pop(new.plan.stage, None)
         before_change = list(last_by_stage.values())[-KEPT_STAGES:]
-        rest = [checkpoint for checkpoint in intact if checkpoint not in before_change]
+        named = [checkpoint for checkpoint in others if checkpoint.name in self.named - broken]
+        rest = [checkpoint for checkpoint in intact if checkpoint not in before_change + named]
         kept = thinned(rest, KEPT - 1) if new.full else rest
-        kept += before_change + self.newest_full()
+        kept += before_change + named + self.newest_full()
         return tuple(checkpoint.name for checkpoint in others if checkpoint not in kept)
 
     def record_failure(self, event: SaveFailed) -> None:
@@ -259,6 +263,7 @@ class Checkpoints:
             self._ctx.set_problem("checkpoint", problem)
         needed = self.newest_full() + self.usable()[-1:]
         spare = [checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint not in needed]
+        spare.sort(key=lambda checkpoint: checkpoint.name in self.named)
         if event.no_space and spare and needed:
             self._committing = True
             self._ctx.commit(CheckpointLine(self._ctx.now_ns, None, (spare[0].name,), self._wait_ns(needed[-1])))
