@@ -125,8 +125,8 @@ class Learner(TorchLearner):
         warmup, short_run_factor, translation = self._policy.adjustment()
         if translation.lr_scale != 1 and not self._hyperparameters.can_change:
             raise WasteError(
-                f"the run has lr-scale={translation.lr_scale:g}, which Atoll cannot apply to this optimizer; give "
-                "atoll.join one whose lr is a number, or lower the script's own rate and run `atoll set RUN lr-scale=1`"
+                f"the run has lr-scale={translation.lr_scale:g}, which Atoll cannot apply to this optimizer; use "
+                "one of PyTorch without capturable=True, or lower the script's own rate and run `atoll set RUN lr-scale=1`"
             )
         if warmup == 1 and translation.lr_scale == 1 and not self._policy.follows_run:
             self._hyperparameters.suspend()

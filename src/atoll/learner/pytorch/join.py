@@ -38,7 +38,7 @@ from atoll.learner.pytorch.data.workers import protect_workers
 from atoll.learner.pytorch.frozen import frozen_kind
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
-from atoll.learner.pytorch.optim.hyperparameters import warn_of_lr_in_tensor
+from atoll.learner.pytorch.optim.hyperparameters import warn_of_fixed_lr
 from atoll.learner.pytorch.optim.schedules import torch_scheduler
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import Group, group_of
@@ -217,7 +217,7 @@ def _check_and_wrap_model(
     if leads:
         warn_of_environment()
         warn_of_unknown_decay(optimizers)
-        warn_of_lr_in_tensor(optimizers)
+        warn_of_fixed_lr(optimizers)
     return local
 
 

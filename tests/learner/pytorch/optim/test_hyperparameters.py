@@ -33,7 +33,7 @@ def test_change_in_a_closure__stays__and_gets_the_factor_once(factor: float, cha
     assert group["params"][0].item() == pytest.approx(-factor * change(1e-3))
 
 
-def test_tensor_from_a_closure__is_left_alone(factor: float) -> None:
+def test_tensor_from_a_closure__keeps_the_scripts_value(factor: float) -> None:
     (optimizer, group) = scaled(factor)
     rate = torch.tensor(0.5)
     optimizer.step(lambda: group.update(lr=rate))

@@ -142,11 +142,10 @@ def test_a_learner_that_trains_through_a_rollback__restarts_adam__at_the_lower_r
 def test_a_site_that_cannot_apply_the_lr_scale__stops(start: Start, tmp_path) -> None:
     address = address_of(start("syncer", settings={"steps": 10**9, "interval": 4, "fragments": 1}))
     model = torch.nn.Linear(4, 4)
-    optimizer = torch.optim.Adam(model.parameters(), torch.tensor(LR))
+    optimizer = torch.optim.Adam(model.parameters(), torch.tensor(LR), capturable=True)
 
     def train() -> None:
         while True:
-            optimizer.step()
             learner.step(tokens=4)
 
     with atoll.join(model, optimizer, address) as learner:

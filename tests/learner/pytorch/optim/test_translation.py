@@ -42,6 +42,29 @@ def test_adamw__steps_as_if_translated_by_hand() -> None:
     assert RECIPE.items() <= optimizer.param_groups[0].items()
 
 
+@pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_rate_in_a_tensor__is_translated_once__without_new_graphs(compiles: bool) -> None:
+    rate = torch.tensor(RECIPE["lr"])
+    optimizer = torch.optim.AdamW([{"params": [weight()]}, {"params": [weight()]}], **RECIPE | {"lr": rate})
+    assert translation_problem([optimizer]) is None
+    changes = Hyperparameters([optimizer])
+    graphs = []
+    if compiles:
+        optimizer.step = torch.compile(optimizer.step, backend=lambda graph, _: graphs.append(graph) or graph)
+    by_hand = torch.optim.AdamW([weight()], **BY_HAND)
+    graph_counts = []
+    for step in range(6):
+        warmup = (step + 1) / 6
+        changes.follow(EIGHTH.lr_factor, warmup, EIGHTH)
+        by_hand.param_groups[0]["lr"] = BY_HAND["lr"] * warmup
+        steps = range(step, step + 1)
+        torch.testing.assert_close(trained(optimizer, steps), trained(by_hand, steps))
+        graph_counts.append(len(graphs))
+    assert all(group["lr"] is rate for group in optimizer.param_groups)
+    assert rate == torch.tensor(RECIPE["lr"])
+    assert graph_counts[1] == graph_counts[-1] >= compiles
+
+
 def test_l2_regularization__is_part_of_the_loss__and_stays() -> None:
     by_hand = torch.optim.Adam([weight()], **BY_HAND | {"weight_decay": 0.1})
     assert torch.equal(trained(translated(torch.optim.Adam([weight()], **RECIPE))), trained(by_hand))
@@ -103,7 +126,7 @@ class AdamWithoutHooks(torch.optim.Optimizer):
         (OtherMuon, {"momentum": 0.95, "wd": 0.1}, "unknown hyperparameter 'wd'"),
         (OtherMuon, {"mu": 0.95, "betas": (0.9, 0.95)}, "unknown hyperparameter 'mu'"),
         (AdamWithoutHooks, {}, "accepts no step hooks"),
-        (torch.optim.AdamW, {"lr": torch.tensor(0.1)}, "in a tensor"),
+        (torch.optim.AdamW, {"betas": (torch.tensor(0.9), torch.tensor(0.95))}, "besides lr in a tensor"),
         (torch.optim.AdamW, {"capturable": True}, "CUDA graph"),
     ],
 )

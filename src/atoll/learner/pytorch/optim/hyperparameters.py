@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from atoll.learner.arguments import OptimizerTraits
@@ -29,7 +30,7 @@ def is_scalable(optimizers: Sequence[Any]) -> bool:
     return all(
         _has_class_name_with(optimizer, "adam")
         and hasattr(optimizer, "register_step_pre_hook")
-        and _has_plain_lr(optimizer)
+        and _can_scale_lr(optimizer)
         for optimizer in map(unwrapped, optimizers)
     )
 
@@ -53,13 +54,13 @@ def traits_of(optimizers: Sequence[Any]) -> OptimizerTraits:
     )
 
 
-def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
-    """Warn if a learning rate is a tensor, and so cannot be warmed up."""
+def warn_of_fixed_lr(optimizers: Sequence[Any]) -> None:
+    """Warn if a learning rate may be part of a CUDA graph, and so cannot be warmed up."""
     groups = [group for optimizer in with_hooks(optimizers) for group in optimizer.param_groups]
-    if any(isinstance(group.get("lr"), Tensor) for group in groups):
+    if any(isinstance(group.get("lr"), Tensor) and group.get("capturable") for group in groups):
         note(
-            "the learning rate is a tensor, which Atoll cannot change, so a fresh optimizer gets no warm-up when it "
-            "joins in mid-run; use a Python number, or restore the optimizer's state after a restart"
+            "with capturable=True, Atoll cannot change the learning rate, so a fresh optimizer gets no warm-up when it "
+            "joins in mid-run; set it to False, or restore the optimizer's state after a restart"
         )
 
 
@@ -85,12 +86,12 @@ def _problem_of(optimizer: Any) -> str | None:
     for group in groups:
         if names := OTHER_NAMES & group.keys():
             return f"has the unknown hyperparameter {min(names)!r}; use PyTorch's AdamW and Muon"
-        values = group.get("lr"), group.get("weight_decay", 0), group.get("momentum", 0), *group.get("betas", ())
+        values = group.get("weight_decay", 0), group.get("momentum", 0), *group.get("betas", ())
         if not all(map(_is_number, values)):
-            return "keeps a hyperparameter in a tensor, which Atoll cannot change; use Python numbers"
+            return "keeps a hyperparameter besides lr in a tensor, which Atoll cannot change; use Python numbers"
         if group.get("capturable"):
             return "has capturable=True, and Atoll cannot change the steps of a CUDA graph; set it to False"
-    return None
+    return None if _can_scale_lr(optimizer) else "has a parameter group without lr; give each group its rate"
 
 
 def _has_class_name_with(optimizer: Any, word: str) -> bool:
@@ -114,12 +115,15 @@ def _scales_decay(optimizer: Any, group: Group) -> bool:
 
 
 def _is_number(value: Any) -> bool:
-    """Return whether a hyperparameter is a Python number. Tensors are never changed, as a CUDA graph may use them."""
     return isinstance(value, int | float)
 
 
-def _has_plain_lr(optimizer: Any) -> bool:
-    return all(_is_number(group.get("lr")) for group in optimizer.param_groups)
+def _can_scale_lr(optimizer: Any) -> bool:
+    """Return whether each rate is a number, or a tensor outside a CUDA graph. A graph's replays run no hooks."""
+    return all(
+        _is_number(group.get("lr")) or (isinstance(group.get("lr"), Tensor) and not group.get("capturable"))
+        for group in optimizer.param_groups
+    )
 
 
 class _Change(NamedTuple):
@@ -170,18 +174,34 @@ class _ChangedGroup:
         self._group.update(restored)
 
 
+class _ScaledRate:
+    """Scales a learning rate in a tensor until `restore`. It does so in place, or a compiled step would recompile."""
+
+    def __init__(self, rate: Tensor, factor: float) -> None:
+        self._rate = rate
+        self._factor = factor
+        self._script_value = rate.clone()
+        self._version = rate.mul_(factor)._version
+
+    def restore(self) -> None:
+        if self._rate._version == self._version:
+            self._rate.copy_(self._script_value)
+        else:  # As in `_ChangedGroup`, another hook has computed a new value from Atoll's.
+            self._rate.div_(self._factor)
+
+
 class Hyperparameters:
     """Hooks that change the hyperparameters of these optimizers during each step."""
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
         hooked = with_hooks(optimizers)
-        self._optimizers = hooked if all(map(_has_plain_lr, hooked)) else []
+        self._optimizers = hooked if all(map(_can_scale_lr, hooked)) else []
         self._run_factor = 1.0
         self._warmup = 1.0
         self._translation = UNTRANSLATED
         self._is_fresh = not any(optimizer.state for optimizer in self._optimizers)
         """Whether the optimizers' state was not restored from a checkpoint, so that they need the warm-up."""
-        self._changed: list[_ChangedGroup] = []
+        self._changed: list[_ChangedGroup | _ScaledRate] = []
         self._hooks = self._register_step_hooks()
         self._load_hooks = [
             optimizer.register_load_state_dict_post_hook(self._after_load) for optimizer in self._optimizers
@@ -222,8 +242,11 @@ class Hyperparameters:
                 hook.hooks_dict_ref().move_to_end(hook.id, last=False)
 
     def _register_step_hooks(self) -> list[Any]:
-        before = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._optimizers]
-        after = [optimizer.register_step_post_hook(self._restore) for optimizer in self._optimizers]
+        # If a compiled step traced the hooks, each new factor would compile it again.
+        apply = torch.compiler.disable(self._before_step)
+        restore = torch.compiler.disable(self._restore)
+        before = [optimizer.register_step_pre_hook(apply) for optimizer in self._optimizers]
+        after = [optimizer.register_step_post_hook(restore) for optimizer in self._optimizers]
         return before + after
 
     def mark_fresh(self) -> None:
@@ -256,6 +279,9 @@ class Hyperparameters:
         groups = {id(group): (optimizer, group) for optimizer in self._optimizers for group in optimizer.param_groups}
         change = _Change(self.lr_factor, self._translation)
         self._changed = [_ChangedGroup(optimizer, group, change) for optimizer, group in groups.values()]
+        # All groups share one tensor, unless they have rates of their own.
+        rates = {id(group["lr"]): group["lr"] for _, group in groups.values() if isinstance(group["lr"], Tensor)}
+        self._changed += [_ScaledRate(rate, change.lr_factor) for rate in rates.values()]
 
     def _restore(self, *_: object) -> None:
         while self._changed:
