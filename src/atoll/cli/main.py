@@ -19,6 +19,7 @@ from atoll.errors import AtollError, ConfigError, DivergedError, RunError, check
 
 EVERYDAY_COMMANDS = {
     "run": "Train a script with learners on this machine, and let others join.",
+    "compare": "Find out what your recipe loses on several sites.",
     "status": "Show whether a run is healthy, here or at any site.",
     "dashboard": "Show runs in a browser, or save the page as a file.",
     "eval": "Evaluate the merged model with your command, on any machine.",
@@ -45,7 +46,7 @@ REMOVED = {
     "pull": "`atoll pull` is now `atoll export`, with the same options",
     "backup": "`atoll backup` was removed; keep the run in a bucket instead, with --run s3://BUCKET/PATH",
 }
-LONG_RUNNING = frozenset({"run", "syncer", "shard", "eval", "export", "track"})
+LONG_RUNNING = frozenset({"run", "compare", "syncer", "shard", "eval", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
 EXIT_BAD_INPUT = 2
@@ -63,8 +64,8 @@ class LazyGroup(click.Group):
             raise ConfigError(REMOVED[args[0]])
         name, _, rest = super().resolve_command(ctx, args)
         # Turn gRPC's log off, or strangers who connect could fill the disk.
-        # `atoll run` is an exception, because the user's scripts would inherit the setting.
-        if name != "run":
+        # Commands that start the user's scripts are an exception, because those would inherit the setting.
+        if name not in ("run", "compare"):
             os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         command = None if name is None else importlib.import_module(f"atoll.cli.{name}").main
         return name, command, rest

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import sys
 from dataclasses import dataclass
@@ -133,6 +134,15 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         if self.shutdown_timeout is not None:
             variables[SHUTDOWN_TIMEOUT] = f"{self.shutdown_timeout:g}"
         return variables
+
+
+def evaluation_command(text: str | None) -> list[str] | None:
+    """Split the command of `--eval` as a shell does. Raises ConfigError if it cannot be started."""
+    try:
+        words = shlex.split(text or "")
+    except ValueError as error:
+        raise ConfigError(f"eval={text!r} cannot be read as a command ({error})") from None
+    return runnable(words) if words else None
 
 
 def runnable(command: list[str]) -> list[str]:

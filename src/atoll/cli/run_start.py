@@ -19,11 +19,11 @@ from atoll.cli.continuation import (
 from atoll.cli.repeated_command import digest_of_command, record_command
 from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, is_local, urls_in
 from atoll.cli.run_end import close_run, closing_lines, report_failures
-from atoll.cli.run_options import Run, runnable
+from atoll.cli.run_options import Run, evaluation_command
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.script_state import OWN_SYNCER
 from atoll.common.units import count
-from atoll.errors import ConfigError, RunError, is_installed
+from atoll.errors import RunError, is_installed
 from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.local_run import EXIT_OVER, LocalRun, OtherSites
@@ -111,7 +111,7 @@ def _check_options(options: Run) -> None:
     """Raise ConfigError now for what the syncer, the evaluation or the tracker would refuse later."""
     settings_of(options, learners=_expected_learners(options), counted_as="--expected-learners")
     options.recipe_settings()
-    _evaluation_command(options)
+    evaluation_command(options.eval)
     if options.track:
         check_tracker("track", options.track)
 
@@ -124,15 +124,6 @@ def _check_new_run(options: Run, run_dir: Location) -> None:
 
 def _expected_learners(options: Run) -> int:
     return options.learner_count() if options.expected_learners is None else options.expected_learners
-
-
-def _evaluation_command(options: Run) -> list[str] | None:
-    """Split the command of `--eval` as a shell does. Raises ConfigError if it cannot be started."""
-    try:
-        words = shlex.split(options.eval or "")
-    except ValueError as error:
-        raise ConfigError(f"eval={options.eval!r} cannot be read as a command ({error})") from None
-    return runnable(words) if words else None
 
 
 def _without_missing_tracker(options: Run, run_dir: Location) -> Run:
@@ -259,7 +250,7 @@ def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Co
     processes = Processes(run_dir=run_dir, environ=os.environ)
     local_ticket = _local_ticket(prepared)
 
-    evaluation = _evaluation_command(options)
+    evaluation = evaluation_command(options.eval)
     helpers = [] if evaluation is None else [processes.evaluation(evaluation, learners)]
 
     names = [f"l{number}" for number in range(1, learners + 1)]
