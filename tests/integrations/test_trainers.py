@@ -77,6 +77,16 @@ def test_precomputed_reference__is_not_stale_for_a_fresh_adapter_with_another_se
         watched.update(SimpleNamespace(progress=0, settings=SimpleNamespace(run_id="r")))
 
 
+def test_reference__gets_the_runs_frozen_layer_too(tmp_path: Path) -> None:
+    model = nn.Sequential(nn.Linear(1, 1).requires_grad_(False), nn.Linear(1, 1))
+    reference = copy.deepcopy(model)
+    args = SimpleNamespace(output_dir=tmp_path / "learner", should_save=False)
+    watched = ReferenceModel(SimpleNamespace(model=model, ref_model=reference, args=args))
+    nn.init.constant_(model[0].weight, 7)
+    watched.update(SimpleNamespace(progress=0, settings=SimpleNamespace(run_id="r")))
+    assert reference[0].weight.item() == 7
+
+
 def test_reference__is_the_starting_model__also_for_a_late_learner(tmp_path: Path, caplog) -> None:
     assert [join(tmp_path, 0, 0), join(tmp_path, 0.5, 2), join(tmp_path, 0, 1, same=False)] == [0, 0, 9]
     assert not caplog.text

@@ -130,7 +130,7 @@ class ReasonCode(StrEnum):
     OTHER_BASE = (
         "other_base",
         "stopped, because its frozen parameters differ",
-        "load the same base model on all sites, and give new frozen layers the same seed",
+        "load the same base model at every start of every site, and give new frozen layers a seed",
     )
     LOCKED_OUT = "locked_out", "its site's ticket is no longer valid"
     NO_PLACE = "no_place", "the list of learners was full, and a new learner replaced it"

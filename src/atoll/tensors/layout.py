@@ -69,7 +69,10 @@ FROZEN = "frozen"
 """A frozen parameter that a site offers. No layout has this kind: a run takes it as a buffer, or not at all."""
 KINDS = (PARAMETER, BUFFER, CONSTANT, FROZEN)
 PYTORCH = "pytorch"
-SAME_BUFFERS = "all must join with the same buffers= and the same frozen layers"
+SAME_BUFFERS = (
+    "all must join with the same buffers= and the same frozen layers; if some sites quantize or offload those, start a "
+    "new run with --set frozen=base"
+)
 
 
 PAYLOAD_BYTES = {"bf16": 2, "fp32": 4}

@@ -12,8 +12,8 @@ from torch import nn
 
 import atoll
 from atoll.errors import DataKindError, RefusedError
-from atoll.learner.pytorch.frozen import frozen_kind
-from atoll.learner.pytorch.names import specs_of
+from atoll.learner.pytorch.frozen import frozen_role
+from atoll.learner.pytorch.names import FrozenRole, specs_of
 from atoll.tensors.layout import FROZEN, PARAMETER
 from tests.support.real_runs import address_of
 
@@ -32,30 +32,32 @@ def add_frozen(dtype: torch.dtype) -> Callable[[nn.Module], None]:
 
 
 @pytest.mark.parametrize(
-    ("change", "kind"),
+    ("change", "role"),
     [
-        (lambda model: None, FROZEN),
-        (lambda model: model.bfloat16(), FROZEN),
-        (lambda model: model.requires_grad_(False), FROZEN),  # A pipeline stage may have nothing else.
-        (add_frozen(torch.int64), FROZEN),
-        (add_frozen(torch.bool), FROZEN),
-        (add_frozen(torch.uint8), None),
-        (add_frozen(torch.float8_e4m3fn), None),
-        (lambda model: model[0].to("meta"), None),
-        (lambda model: setattr(model, "peft_config", {}), None),
+        (lambda model: None, FrozenRole.OFFERED),
+        (lambda model: model.bfloat16(), FrozenRole.OFFERED),
+        (lambda model: model.requires_grad_(False), FrozenRole.OFFERED),  # A pipeline stage may have nothing else.
+        (add_frozen(torch.int64), FrozenRole.OFFERED),
+        (add_frozen(torch.bool), FrozenRole.OFFERED),
+        (add_frozen(torch.uint8), FrozenRole.BASE),
+        (add_frozen(torch.float8_e4m3fn), FrozenRole.BASE),
+        (lambda model: model[0].to("meta"), FrozenRole.BASE),
+        (lambda model: setattr(model, "peft_config", {}), FrozenRole.BASE),
     ],
 )
-def test_a_site__offers_its_frozen_parameters__unless_their_type_shows_a_base(change, kind) -> None:
+def test_a_site__offers_its_frozen_parameters__unless_their_type_shows_a_base(change, role) -> None:
     change(model := network())
-    assert frozen_kind(model, exchange_frozen=False) == kind
-    assert frozen_kind(model, exchange_frozen=True) == PARAMETER
+    assert frozen_role(model, exchange_frozen=False) is role
+    assert frozen_role(model, exchange_frozen=True) is FrozenRole.TRAINABLE
 
 
-def test_masks_and_queues__are_not_offered() -> None:
+def test_masks_queues_and_views__are_not_offered() -> None:
     model = network()
     model.mask = nn.Parameter(torch.full((2,), -torch.inf), requires_grad=False)
     model.queue = nn.Parameter(torch.zeros(2), requires_grad=False)
-    kinds = {spec.name: spec.kind for spec in specs_of(model, frozen=FROZEN)}
+    model.expanded = nn.Parameter(torch.zeros(1).expand(4), requires_grad=False)
+    model.same_memory = nn.Parameter(model[1].weight.data, requires_grad=False)
+    kinds = {spec.name: spec.kind for spec in specs_of(model, frozen=FrozenRole.OFFERED)}
     assert kinds == {"0.weight": FROZEN, "1.weight": PARAMETER, "1.bias": PARAMETER}
 
 
@@ -128,6 +130,6 @@ def test_a_run_with_a_base_model__stops_a_site_with_another_one(start) -> None:
         for _ in range(50):
             first.step()
         second = join(address, 2)  # Joining takes so long that the first site's report has arrived.
-        with pytest.raises(DataKindError, match="site-2 differs from learner site-0 in its frozen"):
+        with pytest.raises(DataKindError, match="site-2 has other frozen parameters than the run"):
             second.finish()
         assert first.step()

@@ -8,7 +8,7 @@ import pytest
 
 from atoll.protocol.messages import LOCAL_STATE, WASTED, Counters, RefusalKind, Refuse, Report
 from atoll.storage.tape.records import FleetLine
-from atoll.syncer.machine.events import Notice
+from atoll.syncer.machine.events import Notice, StreamClosed
 from tests.support.syncer_bench import Bench
 
 
@@ -61,6 +61,17 @@ def test_other_frozen_parameters__stop_the_learner_that_reports_them_later(froze
     refusals = bench.sent_to("b", Refuse)
     assert [refusal.kind for refusal in refusals] == [RefusalKind.DATA] * stops
     assert all("load the same base model" in refusal.message for refusal in refusals)
+
+
+def test_a_lone_site__that_restarts_with_another_base__is_stopped() -> None:
+    bench = Bench()
+    bench.join("a")
+    bench.receive_from("a", Report(bench.counters(2), frozen=(0.5, 1.0, 0.0)))
+    assert bench.written(FleetLine)[-1].base_checksums == (0.5, 1.0, 0.0)
+    bench.feed(StreamClosed(bench.streams["a"]))
+    bench.join("a")
+    bench.receive_from("a", Report(bench.counters(2), frozen=(0.5, -1.0, 0.0)))
+    assert [refusal.kind for refusal in bench.sent_to("a", Refuse)] == [RefusalKind.DATA]
 
 
 @pytest.mark.parametrize("announced", [False, True])

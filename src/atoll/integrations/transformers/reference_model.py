@@ -13,6 +13,8 @@ from torch import Tensor
 from atoll.errors import WasteError
 from atoll.learner.notes import note
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
+from atoll.learner.pytorch.frozen import frozen_role
+from atoll.learner.pytorch.names import FrozenRole
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 
@@ -27,7 +29,8 @@ class ReferenceModel:
     def __init__(self, trainer: Any) -> None:
         self._args = trainer.args
         self._precomputed = getattr(trainer.args, "precompute_ref_log_probs", False)
-        self._trained = {name: tensor for name, tensor in _parameters(trainer.model).items() if tensor.requires_grad}
+        self._trained = _replaceable(trainer.model)
+        """The parameters that the run may replace at the join."""
         self._has_adapter = has_peft_adapter(trainer.model)
         self._copies = _copies(trainer, self._trained)
         self._sample_before_join = _sample(self._trained.values()) if self._copies or self._precomputed else []
@@ -71,8 +74,13 @@ class ReferenceModel:
         return self._has_adapter and any(not tensor.any() for tensor in local_tensors)
 
     def _load(self, weights: dict[str, Tensor]) -> None:
-        for name, copy in self._copies.items():
-            copy.detach().copy_(weights[name])
+        for name in self._copies.keys() & weights.keys():  # Files of 0.11 lack the frozen parameters.
+            self._copies[name].detach().copy_(weights[name])
+
+
+def _replaceable(model: Any) -> dict[str, Tensor]:
+    has_frozen = frozen_role(model, exchange_frozen=False) is FrozenRole.OFFERED
+    return {name: tensor for name, tensor in _parameters(model).items() if tensor.requires_grad or has_frozen}
 
 
 def _parameters(model: Any) -> dict[str, Tensor]:

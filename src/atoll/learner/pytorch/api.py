@@ -111,6 +111,7 @@ class Learner(TorchLearner):
                 self.accumulate(tokens, loss, metrics)
                 return True
             self._local.diagnostics.after_optimizer_step(self.steps, self.progress)
+            self._check_lr_scale()
         if self._local.backend.gpu_copies is not None:
             self._local.backend.gpu_copies.after_step()
         decay = self._decay.take(self._hyperparameters.step_decay_factor)
@@ -120,14 +121,17 @@ class Learner(TorchLearner):
         self._adjust_hyperparameters()
         return running
 
+    def _check_lr_scale(self) -> None:
+        lr_scale = self._rank.status.lr_scale
+        if lr_scale != 1 and self._is_open and not self._hyperparameters.can_change:
+            raise WasteError(
+                f"the run has lr-scale={lr_scale:g}, which Atoll cannot apply to this optimizer; use one of PyTorch "
+                "without capturable=True, or lower the script's own rate and run `atoll set RUN lr-scale=1`"
+            )
+
     def _adjust_hyperparameters(self) -> None:
         """Apply the policy's changes to the optimizers' next step."""
         warmup, short_run_factor, translation = self._policy.adjustment()
-        if translation.lr_scale != 1 and not self._hyperparameters.can_change:
-            raise WasteError(
-                f"the run has lr-scale={translation.lr_scale:g}, which Atoll cannot apply to this optimizer; use "
-                "one of PyTorch without capturable=True, or lower the script's own rate and run `atoll set RUN lr-scale=1`"
-            )
         if warmup == 1 and translation.lr_scale == 1 and not self._policy.follows_run:
             self._hyperparameters.suspend()
         elif self._schedules.is_held:

@@ -16,11 +16,11 @@ from atoll.learner.backend import DeviceScalar, ModelBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES, TRACED, gather, scatter_, tensors_of
 from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
-from atoll.learner.pytorch.names import specs_of
+from atoll.learner.pytorch.names import FrozenRole, specs_of
 from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames
-from atoll.tensors.layout import PARAMETER, Fragment, TensorSpec
+from atoll.tensors.layout import Fragment, TensorSpec
 
 
 class _LateScalar:
@@ -45,7 +45,7 @@ class TorchBackend(ModelBackend):
         model: The script's module.
         buffers: As in `JoinOptions`.
         names: Translates local names into those of the whole model. Default: they are the same.
-        frozen: As in `specs_of`.
+        frozen: The role of frozen parameters.
     """
 
     def __init__(
@@ -54,12 +54,13 @@ class TorchBackend(ModelBackend):
         buffers: str | tuple[str, ...] = "average",
         names: GlobalNames | None = None,
         *,
-        frozen: str | None = None,
+        frozen: FrozenRole = FrozenRole.BASE,
     ) -> None:
         self.model = model
         self._frozen = frozen
         self.tensors = HeldBlocks(model, names)
-        exchanged = [parameter for parameter in model.parameters() if parameter.requires_grad or frozen == PARAMETER]
+        may_unfreeze = frozen is FrozenRole.TRAINABLE
+        exchanged = [parameter for parameter in model.parameters() if parameter.requires_grad or may_unfreeze]
         self.devices = {local_of(parameter).device for parameter in exchanged}
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""

@@ -6,23 +6,23 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
+from atoll.learner.pytorch.names import FrozenRole
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.local_tensors import local_of
-from atoll.tensors.layout import FROZEN, PARAMETER
 
 
-def frozen_kind(model: nn.Module, *, exchange_frozen: bool) -> str | None:
-    """Return the kind of tensor as which the frozen parameters are offered, or None if they are a base model."""
+def frozen_role(model: nn.Module, *, exchange_frozen: bool) -> FrozenRole:
+    """Return the role of a model's frozen parameters. Those that cannot be copied belong to a base model."""
     if exchange_frozen:
-        return PARAMETER
+        return FrozenRole.TRAINABLE
     frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
     if has_peft_adapter(model) or any(map(_is_quantized, frozen)) or any(map(zero.is_partitioned, frozen)):
-        return None
+        return FrozenRole.BASE
     trained_devices = {local_of(parameter).device for parameter in model.parameters() if parameter.requires_grad}
     frozen_devices = {local_of(parameter).device for parameter in frozen}
     has_values = torch.device("meta") not in frozen_devices
     is_offloaded = bool(trained_devices and frozen_devices - trained_devices)
-    return FROZEN if has_values and not is_offloaded else None
+    return FrozenRole.OFFERED if has_values and not is_offloaded else FrozenRole.BASE
 
 
 def _is_quantized(parameter: Tensor) -> bool:

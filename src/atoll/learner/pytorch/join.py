@@ -35,7 +35,7 @@ from atoll.learner.pytorch.checks.arguments import (
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.data.workers import protect_workers
-from atoll.learner.pytorch.frozen import frozen_kind
+from atoll.learner.pytorch.frozen import frozen_role
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.optim.hyperparameters import warn_of_fixed_lr
@@ -100,7 +100,7 @@ def join(
 
     Args:
         model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or list of stages. Parameters with
-            `requires_grad` are exchanged.
+            `requires_grad` are trained. Frozen ones are shared too, unless they belong to a base model.
         optimizer: Your optimizer, or a list of several. In a short run by epochs, see `Learner.lr_factor`.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
             which `atoll run` sets and prints. A ticket contains the token and the syncer's certificate. For HOST:PORT
@@ -210,7 +210,7 @@ def _check_and_wrap_model(
     copies_setting()  # This raises an error for a wrong value before anything is started.
     if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
-    frozen = frozen_kind(model, exchange_frozen=options.exchange_frozen)
+    frozen = frozen_role(model, exchange_frozen=options.exchange_frozen)
     backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=frozen)
     data_place = None if data_group is None else place_in("data_group", data_group)
     local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)

@@ -12,6 +12,7 @@ import functools
 import re
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -36,6 +37,17 @@ WRAPPER_ATTRIBUTES = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoin
 """Attributes in which torch.compile, FSDP, activation checkpointing and Fabric keep the wrapped module."""
 MODULE_WRAPPERS = (nn.parallel.DistributedDataParallel, nn.DataParallel)
 """Wrappers that keep the wrapped module as `module`, a name that user modules may also have."""
+
+
+class FrozenRole(Enum):
+    """How the parameters without `requires_grad` take part in a run."""
+
+    BASE = auto()
+    """Not at all. Every site loads them from the same base model."""
+    OFFERED = auto()
+    """Like floating-point buffers, if the run takes them."""
+    TRAINABLE = auto()
+    """Like the other parameters, so that the script may unfreeze them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +118,7 @@ class _NamedTensor:
     tensor: Tensor
 
 
-def _tensors_by_kind(model: nn.Module, *, frozen: str | None = None) -> dict[str, list[_NamedTensor]]:
+def _tensors_by_kind(model: nn.Module, *, frozen: FrozenRole = FrozenRole.BASE) -> dict[str, list[_NamedTensor]]:
     """Return the tensors of each kind, sorted by name. A tensor that is both buffer and parameter is a parameter."""
     found: dict[str, dict[Hashable, _NamedTensor]] = {kind: {} for kind in KINDS}
     parameters = set()
@@ -123,8 +135,8 @@ def _tensors_by_kind(model: nn.Module, *, frozen: str | None = None) -> dict[str
     order = name_order(model)
     kinds = {}
     for kind, named_tensors in found.items():
-        is_parameter = kind in (PARAMETER, FROZEN)
-        chosen = [named for identity, named in named_tensors.items() if is_parameter or identity not in parameters]
+        taken = {PARAMETER: set(), FROZEN: set(found[PARAMETER])}.get(kind, parameters)
+        chosen = [named for identity, named in named_tensors.items() if identity not in taken]
         for named in chosen:
             named.names.sort(key=order)
         kinds[kind] = sorted(chosen, key=lambda named: named.names[0])
@@ -143,16 +155,22 @@ def _dtype(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: str | None) -> str | None:
+def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: FrozenRole) -> str | None:
     """Return the kind of a tensor, or None if it remains local to the learner."""
     if ref.buffer:
         return _kind_of_buffer(tensor)
-    if tensor.requires_grad or (frozen == PARAMETER and _dtype(tensor) in DTYPES):
+    if tensor.requires_grad or (frozen is FrozenRole.TRAINABLE and _dtype(tensor) in DTYPES):
         return PARAMETER
-    if frozen != FROZEN or _dtype(tensor) not in DTYPES:
-        return None
-    is_sharded = hasattr(tensor, "placements")  # Reading its values would need all ranks.
-    return FROZEN if is_sharded or _kind_of_buffer(tensor) == BUFFER else None
+    return FROZEN if frozen is FrozenRole.OFFERED and _can_average(tensor) else None
+
+
+def _can_average(parameter: Tensor) -> bool:
+    if _dtype(parameter) not in DTYPES:
+        return False
+    if hasattr(parameter, "placements"):  # Reading its values would need all ranks.
+        return True
+    is_expanded = parameter.layout is torch.strided and 0 in parameter.stride()  # It cannot be written.
+    return not is_expanded and _kind_of_buffer(parameter) == BUFFER
 
 
 def _kind_of_buffer(tensor: Tensor) -> str | None:
@@ -181,7 +199,7 @@ def specs_of(
     buffers: str | tuple[str, ...] = "average",
     global_name: Callable[[str], str] = str,
     *,
-    frozen: str | None = None,
+    frozen: FrozenRole = FrozenRole.BASE,
 ) -> tuple[TensorSpec, ...]:
     """Return the tensors of `model` that take part in a run, sorted by name.
 
@@ -192,7 +210,7 @@ def specs_of(
         model: The model.
         buffers: As in `JoinOptions`.
         global_name: Returns a tensor's name in the whole model, which the patterns of `buffers` must match.
-        frozen: The kind that frozen parameters get, PARAMETER or FROZEN. Default: they are left out.
+        frozen: The role of frozen parameters.
     """
     named_tensors = _tensors_by_kind(model, frozen=frozen)
     embeddings = _embedding_weights(model)

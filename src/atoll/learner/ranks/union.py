@@ -13,7 +13,7 @@ import numpy as np
 
 from atoll.errors import ConfigError
 from atoll.learner.ranks.regions import Block, Region
-from atoll.tensors.layout import CONSTANT, PARAMETER, TensorSpec
+from atoll.tensors.layout import CONSTANT, FROZEN, PARAMETER, TensorSpec
 
 KEEP_NAMES = "pipeline stages must keep the names that their layers have in the whole model"
 
@@ -110,6 +110,11 @@ def _merge_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
     for spec in most_names_first:
         names = (spec.name, *spec.aliases)
         first = next((united[name] for name in names if name in united), spec)
+        if _format(first) != _format(spec) and spec.kind == FROZEN:
+            raise ConfigError(
+                f"rank {ranks[first]} has {first.describe()}, and rank {ranks[spec]} has {spec.describe()}; to keep "
+                "frozen tensors with their ranks, leave them out of JoinOptions(buffers=...)"
+            )
         if _format(first) != _format(spec) or not {first.name, *first.aliases}.issuperset(names):
             raise ConfigError(
                 f"rank {ranks[first]} has {first.describe()}, and rank {ranks[spec]} has {spec.describe()}; replicas "

@@ -180,7 +180,7 @@ class SeenNorms(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FleetLine:
-    """The run's batch, its number of sites, its kind of data or its excluded learners changed."""
+    """The run's batch, its number of sites, its kind of data, its base model or its excluded learners changed."""
 
     now_ns: int
     batch_tokens: float = 0.0
@@ -195,6 +195,8 @@ class FleetLine:
     """The learner that has supplied version 0, if its weights are known to be random."""
     sites: int = 0
     """The number of sites that divide the recipe's batch or its epochs; 0: the plan's."""
+    base_checksums: tuple[float, ...] = ()
+    """The first `Report.frozen` of this stage, with which all later ones must agree."""
 
     @property
     def private(self) -> bool:
@@ -202,8 +204,8 @@ class FleetLine:
         return self.data in (DataKind.PRIVATE, DataKind.WEIGHTED)
 
     def without_batch(self) -> FleetLine:
-        """Return the fleet at the beginning of a stage, whose learners set the run's batch anew."""
-        return replace(self, batch_tokens=0.0, is_measured=False, sites=0)
+        """Return the fleet at the beginning of a stage, whose learners set the run's batch and its base anew."""
+        return replace(self, batch_tokens=0.0, is_measured=False, sites=0, base_checksums=())
 
 
 NO_FLEET = FleetLine(0)

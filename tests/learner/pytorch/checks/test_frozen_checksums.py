@@ -46,6 +46,14 @@ def test_frozen_parameters__are_alike_in_any_precision(dtypes: tuple[torch.dtype
     assert not frozen_weights_differ(frozen_marks(model), ours)
 
 
+def test_frozen_permutations_that_differ__are_noticed() -> None:
+    models = nn.Linear(2, 2), nn.Linear(2, 2)
+    for seed, model in enumerate(models):
+        order = torch.randperm(16, generator=torch.Generator().manual_seed(seed))
+        model.order = nn.Parameter(order, requires_grad=False)
+    assert frozen_weights_differ(*map(frozen_marks, models))
+
+
 def test_one_frozen_tensor_that_differs__is_noticed() -> None:
     model = frozen_model()
     nn.init.normal_(model[57].weight)

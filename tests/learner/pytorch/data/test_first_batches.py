@@ -82,14 +82,19 @@ def fleet(checksums: dict[str, int], *, private: bool = False) -> Bench:
     return bench
 
 
-@pytest.mark.parametrize("private", [False, True])
-def test_the_syncer__stops_the_second_learner__and_names_the_first_and_the_remedy(private: bool) -> None:
-    bench = fleet({"a": 7, "b": 8, "c": 7, "d": 0, "e": 0}, private=private)
+def test_the_syncer__stops_the_second_learner__and_names_the_first_and_the_remedy() -> None:
+    bench = fleet({"a": 7, "b": 8, "c": 7, "d": 0, "e": 0})
     assert [member.session.name for member in bench.core.roster] == ["a", "b", "d", "e"]
     [refusal] = bench.sent_to("c", Refuse)
     assert refusal.kind is RefusalKind.DATA
     assert refusal.message.startswith("learner c trains on the same batches as learner a")
     assert "learner.data_seed" in refusal.message
+
+
+def test_private_data__is_not_compared() -> None:
+    bench = fleet({"a": 7, "c": 7}, private=True)
+    assert not bench.sent_to("a", Advice) + bench.sent_to("c", Advice)
+    assert len(bench.core.roster) == 2
 
 
 @pytest.mark.parametrize(("name", "original"), [("a", "as before its restart"), ("b", "as learner a")])

@@ -42,6 +42,7 @@ def test_adamw__steps_as_if_translated_by_hand() -> None:
     assert RECIPE.items() <= optimizer.param_groups[0].items()
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")
 @pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_rate_in_a_tensor__is_translated_once__without_new_graphs(compiles: bool) -> None:
     rate = torch.tensor(RECIPE["lr"])

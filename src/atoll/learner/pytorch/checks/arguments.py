@@ -206,6 +206,11 @@ def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
     optimized = tensors_in(optimizers)
     optimized_ids = {id(parameter) for parameter in optimized}
     model_parameters = {id(parameter): (name, parameter) for name, parameter in model.named_parameters()}
+    if optimized_ids and optimized_ids.isdisjoint(model_parameters):
+        raise ConfigError(
+            "the optimizer holds none of the model's parameters; create it from model.parameters() once the model is "
+            "final, and without master weights"
+        )
     for identity, (name, parameter) in model_parameters.items():
         if parameter.requires_grad and identity not in optimized_ids:
             raise ConfigError(f"parameter {name!r} is trainable but not in the optimizer; add it, or freeze it")

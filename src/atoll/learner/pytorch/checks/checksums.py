@@ -153,7 +153,9 @@ def _dequantized(module: nn.Module, parameter: Tensor) -> Tensor | None:
         return values
     if type(parameter.data).__module__.startswith("torchao."):
         return parameter.dequantize()
-    if type(parameter.data) is Tensor and parameter.is_floating_point() and parameter.element_size() > 1:
+    is_table = parameter.dtype is torch.int64  # Narrower integers may be packed weights.
+    is_float = parameter.is_floating_point() and parameter.element_size() > 1
+    if type(parameter.data) is Tensor and (is_table or is_float):
         return parameter
     # With 8 bits, bitsandbytes keeps the scales in the parameter, and moves them to the module at its first call.
     for owner in (parameter, getattr(module, "state", None)):

@@ -20,13 +20,14 @@ class SameBatches:
     def find_original(self, member: Member, report: Report) -> str | None:
         """Return the other learner whose batches this one repeats, if it must stop for that.
 
-        It is only warned if the other is gone: a restart or a replacement must not fail.
+        It is only warned if the other is gone: a restart or a replacement must not fail. Private data is not compared
+        between learners, because equal inputs may have other labels there.
         """
         checksum = report.first_batches
         if checksum and len(self._originals) < NAMES_MAX:
             self._originals.setdefault(checksum, member.session)
         session = self._originals.get(checksum, member.session)
-        if session == member.session:
+        if session == member.session or (report.counters.private and session.name != member.session.name):
             return None
         original = self._roster.by_session(session)
         if original is None:

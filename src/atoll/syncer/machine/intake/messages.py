@@ -6,7 +6,6 @@ from typing import assert_never
 
 from atoll.protocol.data_messages import DataRequest
 from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report
-from atoll.protocol.notice_rules import frozen_weights_differ
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
@@ -207,17 +206,13 @@ class TrainingMessages:
         return original is None
 
     def _check_base(self, member: Member, report: Report) -> bool:
-        """Return whether a learner has the frozen parameters of those that reported before it. If not, stop it."""
-        if not report.frozen or report.frozen == member.setup.frozen:
+        """Return whether a learner has the run's frozen base model, if there is one. If not, stop it."""
+        if not report.frozen or self._fleet.has_same_base(report.frozen):
             return True
-        for other in self._roster.present():
-            if other is not member and frozen_weights_differ(report.frozen, other.setup.frozen):
-                name = other.session.name
-                text = f"learner {member.session.name} differs from learner {name} in its frozen parameters"
-                reason = Reason(ReasonCode.OTHER_BASE, f"from those of {name}")
-                self._refuse_data(member, reason, f"{text}, so its work does not fit; {reason.code.remedy}")
-                return False
-        return True
+        reason = Reason(ReasonCode.OTHER_BASE)
+        text = f"learner {member.session.name} has other frozen parameters than the run has trained with"
+        self._refuse_data(member, reason, f"{text}, so its work does not fit; {reason.code.remedy}")
+        return False
 
     def _refuse_data(self, member: Member, reason: Reason, text: str) -> None:
         self._ctx.notice(text)

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from math import isfinite
 
 from atoll.method.token_units import UNITS_FACTOR, units_problem
 from atoll.protocol.messages import Advice, Counters
+from atoll.protocol.notice_rules import frozen_weights_differ
 from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.records import FleetLine
 from atoll.storage.tape.states import DataKind
@@ -46,6 +48,12 @@ class Fleet:
     def restore(self, fleet: FleetLine) -> None:
         self._ctx.fleet = fleet
         self._measured_tokens = fleet.batch_tokens
+
+    def has_same_base(self, checksums: tuple[float, ...]) -> bool:
+        """Return whether a learner's frozen base model is the run's. The first learner that reports one sets it."""
+        if not self._ctx.fleet.base_checksums and all(map(isfinite, checksums)):
+            self._change(replace(self._ctx.fleet, base_checksums=checksums))
+        return not frozen_weights_differ(checksums, self._ctx.fleet.base_checksums)
 
     def check_data_kind(self, name: str, counters: Counters) -> str | None:
         """Return why a learner's kind of data does not fit the run, if so. The first learner that trains sets it.

@@ -206,8 +206,6 @@ class ModelSetup:
     """Model settings from its Hello; None until it has connected to this syncer."""
     recipe: Recipe = FIXED_RECIPE
     """The recipe from its Hello."""
-    frozen: tuple[float, ...] = ()
-    """Checksums of its frozen parameters."""
     lr: float = 0.0
     """Its newest learning rate above 0."""
     elastic_batch: SiteBatch | None = None
@@ -217,7 +215,6 @@ class ModelSetup:
 
     def update(self, report: Report) -> None:
         """Copy the values of a report."""
-        self.frozen = report.frozen
         if report.lr:
             self.lr = report.lr
 

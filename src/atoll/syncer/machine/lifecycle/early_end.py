@@ -77,7 +77,9 @@ class EarlyEnd:
         """Pause or end the run if that is due. Return whether anything changed."""
         if self._uploads_by_ns is not None:
             if self._awaits_recovery and not self._fragments.lost:
-                self.pause(holds_sites=True, restarts_sites=True)
+                self._awaits_recovery = False
+                for member in self._roster:
+                    self.send_pause(member)
                 return True
             is_waiting = self._awaits_recovery or self._expects_uploads()
             if is_waiting and self._ctx.now_ns < self._uploads_by_ns:
