@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -30,3 +31,8 @@ def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     for pid in (0, os.getpid(), 2**22 + 1):
         watch.exit_with(pid)
     assert ended == [0, 0]
+
+    with subprocess.Popen(["true"]) as uncollected:
+        os.waitid(os.P_PID, uncollected.pid, os.WEXITED | os.WNOWAIT)
+        watch.exit_with(uncollected.pid)
+    assert ended == [0, 0, 0]

@@ -42,7 +42,8 @@ class ProcessWatch:
         is_parent = pid == self._parent_pid
         if is_parent and self._may_outlive_parent:
             return
-        is_alive = os.getppid() == pid if is_parent else os.path.exists(f"/proc/{pid}")
+        # A process that has ended keeps its folder until it is collected, but not its working directory.
+        is_alive = os.getppid() == pid if is_parent else os.path.exists(f"/proc/{pid}/cwd")
         if not is_alive:
             os._exit(0)
         self._loop.call_later(POLL_S, self._poll, pid)
