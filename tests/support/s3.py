@@ -9,7 +9,6 @@ import shutil
 import subprocess
 import threading
 import time
-import urllib.request
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from http.client import HTTPConnection
@@ -43,8 +42,10 @@ def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[tuple[subproces
     own = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
 
     def is_ready() -> bool:
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{address}/minio/health/cluster"):
-            return True
+        with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(address)) as connection:
+            connection.request("GET", "/minio/health/cluster")
+            with connection.getresponse() as reply:
+                return reply.status == 200
         return False
 
     command = [str(minio()), "server", "--quiet", "--address", address, str(folder)]
