@@ -245,7 +245,9 @@ def with_long_outage(kind: str, *, private: bool = False, steps_ms: tuple[int, .
         LearnerSpec(name=f"l{index}", step_ns=step_ms * MS, tokens=1000, recipe=recipe, private=private)
         for index, step_ms in enumerate(steps_ms)
     ]
-    world = World(seed=1, learners=learners, expected=3, fragments=2, steps=0, heartbeat_interval_ns=4 * S)
+    rare_heartbeats = {"heartbeat_interval_ns": 4 * S, "liveness_timeout_ns": 16 * S}
+    # A budget ends with a slot. With four fragments, that is 0.4% of this run.
+    world = World(seed=1, learners=learners, expected=3, fragments=4, steps=0, **rare_heartbeats)
     world.at(50 * S, lambda: interrupt(world, kind, 1100 * S))
     return world
 

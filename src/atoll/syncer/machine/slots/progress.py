@@ -47,7 +47,7 @@ class RunProgress:
         self._last_steps = 0
         """Steps that learners made between their last slot and their exit, and that the clock does not include yet."""
         self._slot_progress = 0.0
-        """The share of a token budget that recent slots have added."""
+        """The share of a token budget that the newest slot has added."""
         self._recipe_progress_per_ns = 0.0
         """The speed at which the fleet spends the token budget of a recipe; 0 in other runs."""
         self._backlog_steps = 0
@@ -249,8 +249,7 @@ class RunProgress:
     def _spend_budget(self, step_ns: int) -> None:
         """Update the progress of a run whose length is given in tokens."""
         done = max(self.done, min(self._spent_share(step_ns), 1.0))
-        # A slot in which a learner is away may add nothing, although the next one will again.
-        self._slot_progress = max(done - self.done, self._slot_progress / 2)
+        self._slot_progress = done - self.done
         self.done = done
         if self._ctx.plan.batch_tokens:
             tokens_per_ns = sum(member.tokens_per_ns for member in self._roster.ready())
