@@ -81,6 +81,29 @@ def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> 
             assert re.search(f"is not the recipe of this run: .*{difference}", lab.output_of(wrong))
 
 
+@pytest.mark.slow
+@requires("torchtitan")
+def test_small_recipe__is_compared_with_training_alone(tmp_path: Path) -> None:
+    with Lab(TITAN_ON_CPUS, tmp_path, steps=0) as lab:
+        shutil.rmtree(tmp_path / "data")
+        shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
+        lab.finish(lab.start(sys.executable, "prepare.py"))
+        torchrun = (
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "on_cpu.py",
+            "--module",
+            "recipes",
+            "--config",
+            "small",
+        )
+        lab.finish(lab.atoll("compare", "--steps", "24", "--eval", "evaluate.py recipes:small", "--", *torchrun))
+    report = (tmp_path / "runs/compare/report.txt").read_text()
+    assert re.search(r"gap +[+-]\d+\.\d% for one seed", report)
+    assert "pretraining for 24 steps" in report
+
+
 def test_readme_and_service__show_only_options_that_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)
     monkeypatch.setattr("atoll.cli.values.location_of", Path)

@@ -144,3 +144,14 @@ def test_a_comparison__survives_a_failed_side__and_its_baseline_is_plain_trainin
     monkeypatch.setenv("ATOLL_JOIN", "off")
     plain = runpy.run_path(str(script))["model"].state_dict()
     torch.testing.assert_close(load_file(alone / "model/model.safetensors"), dict(plain), atol=0.01, rtol=0)
+
+
+@pytest.mark.slow
+def test_an_unchanged_trainer__is_compared__by_its_training_loss(start_atoll, tmp_path) -> None:
+    code = "from tests.scripts.tiny_gpt2 import trainer_of; trainer_of('out', num_train_epochs=6).train()"
+    (tmp_path / "train.py").write_text(code)
+    process = start_atoll("compare", "train.py")
+    output = process.communicate()[0]
+    assert process.returncode == 0, output
+    assert "training loss of the last tenth" in output
+    assert "training for 6 epochs on 2 sites" in output

@@ -35,7 +35,7 @@ def train(two_learners, base: Path, tmp_path: Path):
         two_learners(str(SCRIPT), kind, options=options, ATOLL_STEP_LOGS=str(tmp_path / "steps"))
         summary = json.loads((tmp_path / "run/summary.json").read_text())
         assert 2 <= summary["learner_steps"] / EPOCH_STEPS < 2.5
-        folder, _ = tmp_path.glob("out/*/")
+        _, folder = sorted(tmp_path.glob("out/*/"))  # The first name is a prefix of the second one's step log.
         state = json.loads((folder / "trainer_state.json").read_text())
         losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
         assert state["epoch"] == 2
