@@ -119,7 +119,7 @@ class _NamedTensor:
 
 
 def _tensors_by_kind(model: nn.Module, *, frozen: FrozenRole = FrozenRole.BASE) -> dict[str, list[_NamedTensor]]:
-    """Return the tensors of each kind, sorted by name. A tensor that is both buffer and parameter is a parameter."""
+    """Return the tensors of each kind, sorted by name. A tensor that is trained under any name is a parameter."""
     found: dict[str, dict[Hashable, _NamedTensor]] = {kind: {} for kind in KINDS}
     parameters = set()
     for name, ref in refs_of(model):
@@ -135,8 +135,8 @@ def _tensors_by_kind(model: nn.Module, *, frozen: FrozenRole = FrozenRole.BASE) 
     order = name_order(model)
     kinds = {}
     for kind, named_tensors in found.items():
-        taken = {PARAMETER: set(), FROZEN: set(found[PARAMETER])}.get(kind, parameters)
-        chosen = [named for identity, named in named_tensors.items() if identity not in taken]
+        taken = found[PARAMETER].keys() if kind == FROZEN else parameters
+        chosen = [named for identity, named in named_tensors.items() if kind == PARAMETER or identity not in taken]
         for named in chosen:
             named.names.sort(key=order)
         kinds[kind] = sorted(chosen, key=lambda named: named.names[0])
