@@ -200,8 +200,8 @@ class Method:
     )
     frozen: str | None = setting(
         "average puts frozen parameters into the run and its model file; base declares that every site loads them "
-        "from the same base model. Default: average, unless the run begins with pretrained weights. An adapter's base "
-        "and quantized or offloaded parameters always stay out.",
+        "from the same base model. Default: average, unless the run begins with pretrained weights. Those of "
+        "from_pretrained, an adapter's base, and quantized or offloaded parameters always stay out.",
         choices=CHOICES["frozen"],
     )
 

@@ -42,6 +42,9 @@ def add_frozen(dtype: torch.dtype) -> Callable[[nn.Module], None]:
         (add_frozen(torch.uint8), FrozenRole.BASE),
         (add_frozen(torch.float8_e4m3fn), FrozenRole.BASE),
         (lambda model: model[0].to("meta"), FrozenRole.BASE),
+        (lambda model: setattr(model[0], "name_or_path", "org/model"), FrozenRole.BASE),
+        (lambda model: setattr(model[1], "name_or_path", "org/model"), FrozenRole.OFFERED),
+        (lambda model: setattr(model, "name_or_path", ""), FrozenRole.OFFERED),
         (lambda model: setattr(model, "peft_config", {}), FrozenRole.BASE),
     ],
 )
