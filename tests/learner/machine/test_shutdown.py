@@ -266,7 +266,7 @@ termination = Termination()
 termination.watch()
 print("ready", flush=True)
 while True:
-    time.sleep(60)
+    time.sleep(0.05)  # Python handles a signal that arrives just before a sleep only after it.
 """
 
 
