@@ -40,5 +40,5 @@ while learner.running:
     # The schedule follows the run, not this learner's steps. The translation is neutral without a recipe's batch.
     learning_rate = 5e-3 * (1 - learner.progress) * learner.lr_factor * learner.translation.lr_factor
     params, state, loss = train_step(params, state, learning_rate, learner.translation.beta2(0.999), inputs, targets)
-    params = learner.step(params, tokens=len(inputs), loss=loss)
+    params = learner.step(params, tokens=len(inputs), loss=loss, decay=0)
 print(f"held-out loss {loss_of(params, *held_out):.4f}")

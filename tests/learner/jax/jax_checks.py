@@ -133,15 +133,17 @@ def check_errors(learner: atoll.jax.Learner, params: dict) -> None:
     assert translated["learning_rate"] == 0.005
     assert translated["b2"] == learner.translation.beta2(0.95)
     assert translated["weight_decay"] == 0.1 * learner.translation.decay_factor
+    with pytest.raises(ConfigError, match="or decay=0 if the optimizer has none"):
+        learner.step(params, 1)
     with pytest.raises(ConfigError, match=r"outside jax\.jit"):
-        jax.jit(lambda params: learner.step(params, 1))(params)
+        jax.jit(lambda params: learner.step(params, 1, decay=0))(params)
     with pytest.raises(LayoutError, match="structure differs"):
-        learner.step([params], 1)
+        learner.step([params], 1, decay=0)
     with pytest.raises(LayoutError, match=r"'small' is \[2\], but was \[4\]"):
-        learner.step(params | {"small": np.zeros(2)}, 1)
+        learner.step(params | {"small": np.zeros(2)}, 1, decay=0)
     (donated := jnp.zeros(4)).delete()
     with pytest.raises(ConfigError, match="small was donated"):
-        learner.step(params | {"small": donated}, 1)
+        learner.step(params | {"small": donated}, 1, decay=0)
     with pytest.raises(RunError, match="cannot be read"):
         atoll.jax.load(params, __file__)
 

@@ -21,7 +21,7 @@ def train(recipe: dict[str, int]) -> dict:
         rates.append(float(learner.adamw_hyperparams(1.0, 0.95, 0.1)["learning_rate"]))
         assert learner.accumulation
         time.sleep(STEP_S)
-        params = learner.step({name: 0.99 * value for name, value in params.items()})
+        params = learner.step({name: 0.99 * value for name, value in params.items()}, decay=0.01)
     return {"accumulation": learner.accumulation, "checkpoint_step": learner.checkpoint_step, "rates": rates}
 
 

@@ -27,12 +27,13 @@ from atoll.learner.jax.background_copies import BackgroundCopies
 from atoll.learner.jax.process_model import all_gather, join_together
 from atoll.learner.jax.statistics import omitted_statistics
 from atoll.learner.join import check_framework, join_run
-from atoll.learner.notes import note_local_state, note_waste
+from atoll.learner.notes import note, note_local_state, note_waste
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.solo import SoloRank
 from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.protocol.config import length_of
 from atoll.protocol.messages import GroupValues, Report
+from atoll.protocol.plan import Purpose
 from atoll.protocol.reasons import Reason
 from atoll.protocol.ticket import is_off
 from atoll.storage.models.weight_files import open_weights
@@ -62,6 +63,14 @@ class Learner(BaseLearner):
 
     def _add_hyperparameters(self, report: Report) -> Report:
         return replace(report, lr=self._recipe_lr, hyperparameters=self._recipe_values)
+
+    def _check_unknown_decay(self) -> None:
+        """Refuse pretraining without `decay=`. Other runs rarely have enough decay to be spoiled, and get a note."""
+        remedy = "pass decay=learning_rate * weight_decay to learner.step, or decay=0 if the optimizer has none"
+        if self.plan.purpose is Purpose.PRETRAINING:
+            raise ConfigError(f"pretraining would multiply a weight decay that Atoll does not know; {remedy}")
+        if not self.steps and self.settings.merge == "orthogonalize":
+            note(f"merges would amplify a weight decay that Atoll does not know; {remedy}")
 
     def _check_script_follows_run(self) -> None:
         """Warn or raise if the script has not read a new translation or rollback.
@@ -134,7 +143,7 @@ class Learner(BaseLearner):
         loss: Any = None,
         skipped: bool = False,
         metrics: dict[str, Any] | None = None,
-        decay: Any = 0.0,
+        decay: Any = None,
     ) -> Params:
         """Exchange work with the run. Call this after each optimizer step, outside `jit`, while `running` is True.
 
@@ -146,7 +155,7 @@ class Learner(BaseLearner):
             skipped: Whether the optimizer skipped this step, so that it does not count.
             metrics: Your own metrics for `atoll track`, such as `{"grad_norm": norm}`.
             decay: `learning_rate * weight_decay` of this step, if the decay is decoupled, as in `optax.adamw`. Pass one
-                Python number, or a pytree of them that is a prefix of `params`. Without it, merges amplify the decay.
+                Python number, or a pytree of them that is a prefix of `params`. Pretraining needs it, even if it is 0.
 
         Returns:
             The parameters to continue with. After the last step, these are the run's final parameters.
@@ -158,6 +167,8 @@ class Learner(BaseLearner):
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
         self._check_script_follows_run()
+        if decay is None:
+            self._check_unknown_decay()
         if jax.process_index() > 0:  # The first process reports the whole batch.
             tokens = 0
             loss = None
@@ -166,7 +177,7 @@ class Learner(BaseLearner):
         try:
             if not self.steps:
                 self._backend.check()
-            self.exchange(tokens, loss, skipped, metrics, self._backend.decay_by_name(decay))
+            self.exchange(tokens, loss, skipped, metrics, self._backend.decay_by_name(0.0 if decay is None else decay))
         finally:
             params = self._backend.release()
         return params
