@@ -89,6 +89,7 @@ class World(Environment):
             plan = {"steps": steps, "learners": len(learners) if expected is None else expected}
             first = learners[0] if learners else LearnerSpec(name="first")
             options = {"run_id": f"sim-{seed}", **shape, **plan, **settings}
+            options.setdefault("merge", "")  # RunConfig's default has more to simulate than catch-up, such as bands.
             new_run = decide_run(options, first.hello(layout.tensors()))._replace(layout=layout)
         super().__init__(seed, new_run, sites)
         self.checkers = self.checkers_type(self)

@@ -64,7 +64,7 @@ def test_momentum__warms_up__grows_with_the_fleet__and_yields_to_a_setting() -> 
     cases = ((1, 0.0), (1, 4.0), (1, LATE), (16, LATE), (1000, LATE))
     rule = MERGE_RULES["orthogonalize"]
     assert [rule.schedule(*each, 0.5)[1] for each in cases] == pytest.approx([0, 0.275, 0.55, 0.775, 0.8])
-    assert outer_rates(rule, OuterRates(AUTO_RATE, 0.0), 16, LATE, 0.5)[:2] == (0.6, 0.0)
+    assert outer_rates(rule, OuterRates(AUTO_RATE, 0.0), 16, LATE, 0.5, 1.0)[:2] == (0.6, 0.0)
 
 
 COUNTS = st.integers(1, COUNT_MAX)

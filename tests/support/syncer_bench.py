@@ -63,6 +63,7 @@ class Bench:
         self.shards = limits.get("shards", 1)
         tensors = tuple(TensorSpec(f"t{i}", (10,), "float32") for i in range(fragments))
         settings = {"run_id": "r", "steps": steps, "fragments": fragments, "interval": interval, "shards": 1, **kw}
+        settings.setdefault("merge", "")  # As in the simulator.
         self.config, self.plan, self.layout = decide_run(settings, Hello(PROTOCOL_VERSION, "", "first", 0, "", tensors))
         self.core = Syncer(self.config, self.plan, self.layout, **limits)
         self.auto = auto

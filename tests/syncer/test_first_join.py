@@ -76,3 +76,32 @@ def test_frozen_parameters__are_buffers_of_the_run__unless_a_base_is_declared(ar
 def test_a_large_model_that_is_mostly_frozen__needs_the_owners_choice() -> None:
     with pytest.raises(ConfigError, match=r"100,000,001 of the model's parameters are frozen; .* --set frozen=base"):
         decide_with_frozen(FROZEN_VALUES_MAX + 1)
+
+
+@pytest.mark.parametrize(
+    ("site", "options", "has_embedding", "merge"),
+    [
+        ({}, {}, False, "catch-up"),
+        ({}, {}, True, "orthogonalize"),
+        ({}, {"purpose": "fine-tuning"}, True, "catch-up"),
+        ({}, {"purpose": "pretraining"}, False, "orthogonalize"),
+        (DECLARED, {}, False, "orthogonalize"),
+        (DECLARED | PRETRAINED, {}, False, "catch-up"),
+        (DECLARED | PRETRAINED, {}, True, "orthogonalize"),
+        ({"private": True}, {"purpose": "fine-tuning"}, False, "orthogonalize"),
+        ({}, {"merge": "rda"}, False, "rda"),
+        ({}, {"mode": "streaming", "stretch_max": 1}, False, "rda"),
+    ],
+)
+def test_merge_rule(site: dict, options: dict, has_embedding: bool, merge: str) -> None:
+    tensors = (TensorSpec("w", (4, 4), "float32", embedding=has_embedding),)
+    hello = LearnerSpec(name="a", length=Length(steps=100), **site).hello(tensors)
+    config, _, _ = decide_run({"run_id": "r", **settings_of(Method(), learners=1)} | options, hello)
+    assert config.merge == merge
+
+
+def test_merge_rule__of_jax__allows_for_an_embedding() -> None:
+    tensors = (TensorSpec("w", (4, 4), "float32", framework="jax"),)
+    hello = LearnerSpec(name="a", length=Length(steps=100)).hello(tensors)
+    config, _, _ = decide_run({"run_id": "r", **settings_of(Method(), learners=1)}, hello)
+    assert config.merge == "orthogonalize"

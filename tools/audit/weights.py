@@ -145,11 +145,16 @@ class _WeightCheck:
         lr, momentum = _schedule(self._run.settings["merge"], learners, line["slot"] / self._run.fragment_count)
         if line["adopted"]:
             return 1.0, 0.0
+        catches_up = self._run.settings["merge"] == "catch-up"
+        if catches_up:  # This follows from measured speeds, which the tape lacks.
+            momentum = min(max(line["momentum"], 0.0), 0.8)
         settings = self._run.settings_at(line["slot"])
-        if settings["outer_lr"] != AUTOMATIC:
-            lr = settings["outer_lr"]
         if settings["outer_momentum"] != AUTOMATIC:
             momentum = settings["outer_momentum"]
+        if catches_up:
+            lr += 0.25 * momentum
+        if settings["outer_lr"] != AUTOMATIC:
+            lr = settings["outer_lr"]
         return lr, momentum
 
 
@@ -199,7 +204,7 @@ def _schedule(rule: str, learners: float, rounds: float) -> tuple[float, float]:
     """Return a merge rule's default outer learning rate and momentum."""
     if rule == "rda":
         return 0.7, 0.5
-    if rule == "average":
+    if rule in ("average", "catch-up"):
         return 1.0, 0.0
     require(rule == "orthogonalize", f"this audit lacks the merge rule {rule}: add it to `_schedule` and `merge`")
     warm = min(1.0, rounds / 8)

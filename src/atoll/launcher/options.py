@@ -50,7 +50,8 @@ class RunOptions(Method):
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
     purpose: str | None = advanced(
         "pretraining or fine-tuning, for which Atoll merges differently. Default: pretraining if the recipe states its "
-        "batch, unless the run is known to begin with pretrained weights."
+        "batch, unless the run is known to begin with pretrained weights. Giving fine-tuning also selects the merge "
+        "rule catch-up."
     )
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."

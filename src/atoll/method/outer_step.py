@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from atoll.method.rules import MergeRule
+from atoll.method.rules import MOMENTUM_LOSS, MergeRule, catch_up_momentum
 
 AUTO_RATE = -1.0
 """Value of `outer_lr` or `outer_momentum` that leaves the setting to the merge rule's schedule."""
@@ -23,10 +23,20 @@ class OuterRates(NamedTuple):
     """Factor on the merged delta, which corrects for missing and slow learners (weighting.py)."""
 
 
-def outer_rates(rule: MergeRule, settings: OuterRates, learners: float, rounds: float, progress: float) -> OuterRates:
-    """Return the learning rate and momentum of the rule's schedule, unless the user has set them."""
+def outer_rates(
+    rule: MergeRule, settings: OuterRates, learners: float, rounds: float, progress: float, shortfall: float
+) -> OuterRates:
+    """Return the rule's learning rate and momentum, unless the user has set them.
+
+    `shortfall` is how many times as far as the mean of the learners the recipe alone would have moved.
+    """
     lr, momentum = rule.schedule(learners, rounds, progress)
-    return OuterRates(
-        lr if settings.lr == AUTO_RATE else settings.lr,
-        momentum if settings.momentum == AUTO_RATE else settings.momentum,
-    )
+    if rule.catches_up:
+        momentum = catch_up_momentum(shortfall)
+    if settings.momentum != AUTO_RATE:
+        momentum = settings.momentum
+    if rule.catches_up:
+        lr += MOMENTUM_LOSS * momentum
+    if settings.lr != AUTO_RATE:
+        lr = settings.lr
+    return OuterRates(lr, momentum)

@@ -21,6 +21,10 @@ LR = 0.6
 MOMENTUM_ONE = 0.55
 MOMENTUM_MAX = 0.8
 """Outer momentum after the warm-up for one learner, and its limit for many."""
+MOMENTUM_DECIMALS = 1
+"""A shortfall is measured, so its momentum is rounded. Otherwise noise would keep plain averaging from being plain."""
+MOMENTUM_LOSS = 0.25
+"""Momentum has its full effect only on a steady direction, so catch-up adds this share of it to the learning rate."""
 CANCELLED_BELOW = 2.0**-20
 """Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""
 
@@ -45,6 +49,8 @@ class MergeRule(NamedTuple):
     """Whether weight decay bypasses the merge and the outer optimizer (weight_decay.py)."""
     averages_embeddings: bool = False
     """Whether embeddings get the weighted mean instead, as in the paper."""
+    catches_up: bool = False
+    """Whether the outer step makes up for just the learners' missing steps, instead of following `schedule`."""
 
 
 def effective_learners(weights: Sequence[float]) -> float:
@@ -90,6 +96,11 @@ def _default_schedule(learners: float, rounds: float, progress: float) -> tuple[
     return lr, warmup_share * momentum
 
 
+def catch_up_momentum(shortfall: float) -> float:
+    """Return the momentum that lengthens a steady update by this factor."""
+    return min(MOMENTUM_MAX, round(1 - 1 / max(1.0, shortfall), MOMENTUM_DECIMALS))
+
+
 def _constant_schedule(*, lr: float, momentum: float) -> Schedule:
     return lambda learners, rounds, progress: (lr, momentum)
 
@@ -98,7 +109,8 @@ MERGE_RULES = {
     "orthogonalize": MergeRule(
         _mean_direction, _capped_rda_gain, _default_schedule, orthogonalizes=True, decays_once=True
     ),
+    "catch-up": MergeRule(_mean, None, _constant_schedule(lr=1.0, momentum=0.0), catches_up=True),
     "rda": MergeRule(_mean_direction, _rda_gain, _constant_schedule(lr=0.7, momentum=0.5), averages_embeddings=True),
     "average": MergeRule(_mean, None, _constant_schedule(lr=1.0, momentum=0.0)),
 }
-"""Atoll's rule, the paper's, and plain averaging of the learners' models."""
+"""Atoll's rules for pretraining and for other runs, the paper's, and plain averaging of the learners' models."""

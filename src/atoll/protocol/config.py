@@ -169,8 +169,9 @@ class Method:
     )
     overlap: int | None = setting("tau: steps that a transfer may take. Always 0 for diloco.")
     merge: str | None = setting(
-        "Merge rule and outer step. orthogonalize suits language models; rda is the paper's rule; average is the plain "
-        "mean of the models, for GANs and small data sets. Default: orthogonalize (streaming, diloco: rda).",
+        "Merge rule and outer step. orthogonalize suits pretraining; catch-up reproduces the script's own result; rda "
+        "is the paper's rule; average is the plain mean of the models. Default: orthogonalize for private data and "
+        "for whatever may pretrain a language model, otherwise catch-up (streaming, diloco: rda).",
         choices=CHOICES["merge"],
     )
     weighting: str | None = setting(
@@ -188,11 +189,12 @@ class Method:
         "when remote sites pretrain."
     )
     outer_lr: float | None = setting(
-        "Learning rate of the outer Nesterov step. Default: 1.1 at first, then 0.6 (rda: 0.7, average: 1)."
+        "Learning rate of the outer Nesterov step. Default: 1.1 at first, then 0.6 (rda: 0.7, average: 1, catch-up: 1 "
+        "plus a quarter of the momentum)."
     )
     outer_momentum: float | None = setting(
         "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8 by fleet size (rda: 0.5, "
-        "average: 0)."
+        "average: 0, catch-up: what the missing steps need)."
     )
     shards: int | None = setting(
         "Parts of every fragment that are moved and merged in parallel. From 0.8B parameters on, Atoll chooses 8 to "
@@ -394,10 +396,13 @@ class RunConfig(Method):
         """The name from which the order of the data follows. A fork keeps that of its parent."""
         return self.first_run_id if self.is_fork else self.run_id
 
-    @property
-    def is_plain_averaging(self) -> bool:
-        """Whether an update is the mean of the learners' models, without an outer step beyond it."""
-        return self.merge == "average" and self.outer_lr in (AUTO_RATE, 1) and self.outer_momentum in (AUTO_RATE, 0)
+    def keeps_late_work(self, learners: int, length: Length) -> bool:
+        """Return whether learners keep all work that an update lacks, because no outer step goes beyond their mean."""
+        if self.outer_lr not in (AUTO_RATE, 1) or self.outer_momentum not in (AUTO_RATE, 0):
+            return False
+        if self.merge == "catch-up":
+            return learners == 1 or length.steps > 0
+        return self.merge == "average" and learners == 1
 
     @property
     def locked(self) -> bool:

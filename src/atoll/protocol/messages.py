@@ -560,7 +560,7 @@ class Pace:
     stretch: Annotated[int, Meta(le=INTERVAL_MAX)] = 1
     """Factor by which the next slot is longer than the settings say."""
     returns_own_work: bool = False
-    """Whether updates are just the receiver's own work, because it is the only learner of a run that averages."""
+    """Whether updates go no further than the receiver's own work, so that it keeps all of its later work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,6 +72,21 @@ def site_changes(config: RunConfig, plan: Plan, own: OwnBatch, sites: int) -> Si
     return SiteChanges(translation, divisor, factor, steps)
 
 
+def shortfall_of(plan: Plan, changes: SiteChanges, fleet_speed: float) -> float:
+    """Return how many times as far as a site the recipe alone would move, on the same share of the run.
+
+    Args:
+        plan: The run's plan.
+        changes: The site's changes, which may have made up for some of its missing steps.
+        fleet_speed: The throughput of all sites that share its data, relative to its own.
+    """
+    if plan.batch_tokens:  # A site has all steps, but a lower rate.
+        return 1 / changes.translation._replace(lr_scale=1.0).lr_factor
+    if plan.length.steps:
+        return 1.0
+    return fleet_speed / changes.batch_divisor / changes.short_run_factor
+
+
 def should_divide_again(config: RunConfig, plan: Plan, own: OwnBatch, sites: int) -> bool:
     """Return whether a new process of this site would reduce its accumulation differently."""
     if not own.divided_for:

@@ -18,7 +18,7 @@ from atoll.protocol.recipe import Recipe
 from atoll.protocol.site_changes import ROUNDS, site_changes
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.bits import PLAIN
-from atoll.tensors.layout import FROZEN, PARAMETER, Layout, check_tensors, fragments_of, make_layout
+from atoll.tensors.layout import FROZEN, PARAMETER, PYTORCH, Layout, check_tensors, fragments_of, make_layout
 
 PLAN_SETTINGS = (*Length._fields, "recipe_batch_tokens", "learners", "purpose")
 """The owner's settings that belong to the plan. All others are fields of RunConfig."""
@@ -72,7 +72,7 @@ def decide_run(settings: Settings, hello: Hello, *, machines: int = 1, has_init:
     check_tensors(hello.tensors)
     is_pretrained = has_init or hello.weights.is_pretrained
     plan = plan_of(hello.proposal, plan_options_in(settings), is_pretrained=is_pretrained)
-    config = config_in({**_defaults_for(plan, hello.recipe, settings), **settings})
+    config = config_in({**_defaults_for(plan, hello, settings), **settings})
     if "frozen" not in settings:
         config = replace(config, frozen=_choose_frozen(hello))
     tensors = config.chosen_tensors(hello.tensors)
@@ -92,8 +92,9 @@ def decide_run(settings: Settings, hello: Hello, *, machines: int = 1, has_init:
     return NewRun(config, plan, layout)
 
 
-def _defaults_for(plan: Plan, recipe: Recipe, settings: Settings) -> dict[str, Any]:
-    """Return the settings of the method that suit the plan's purpose and the site's optimizer."""
+def _defaults_for(plan: Plan, hello: Hello, settings: Settings) -> dict[str, Any]:
+    """Return the settings of the method that suit the plan's purpose and the site's model and optimizer."""
+    recipe = hello.recipe
     defaults: dict[str, Any] = {}
     if plan.purpose is Purpose.PRETRAINING:
         defaults["update_ratio_gate"] = 0
@@ -101,9 +102,25 @@ def _defaults_for(plan: Plan, recipe: Recipe, settings: Settings) -> dict[str, A
         # Muon orthogonalizes every step already, and doing so again raises the loss (benchmarks/trials.md).
         if recipe.has_muon:
             defaults["spectral_power"] = 0.0
+    elif settings.get("mode", "decoupled") == "decoupled" and _should_catch_up(hello, settings):
+        defaults["merge"] = "catch-up"
     if recipe.tiny_steps and not settings.get("bits"):
         defaults["payload"] = "fp32"
     return defaults
+
+
+def _should_catch_up(hello: Hello, settings: Settings) -> bool:
+    """Return whether a run that is not known to pretrain gets catch-up instead of orthogonalization.
+
+    A language model that trains from scratch would lose much with catch-up, while the gates of orthogonalization keep
+    its fine-tuning close to the recipe. So a model that may be one keeps that rule, and nobody is asked.
+    """
+    if hello.recipe.private:  # The mean would drown the data of a slow site.
+        return False
+    if "purpose" in settings:
+        return True
+    trained = (tensor for tensor in hello.tensors if tensor.kind == PARAMETER)
+    return all(tensor.framework == PYTORCH and not tensor.embedding for tensor in trained)  # JAX marks no embeddings.
 
 
 def _choose_frozen(hello: Hello) -> str:

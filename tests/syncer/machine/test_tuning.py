@@ -101,12 +101,14 @@ def test_change__of_the_rate__spares_a_slot_that_has_its_quorum() -> None:
     [
         ("a", "average", {"outer_lr": 1.0}, True),
         ("ab", "average", {"outer_lr": 1.0}, False),
+        ("ab", "catch-up", {"outer_lr": 1.0}, True),
+        ("ab", "catch-up", {"outer_momentum": 0.5}, False),
         ("a", "rda", {"outer_lr": 1.0}, False),
         ("a", "average", {"outer_lr": 0.7}, False),
         ("a", "average", {"outer_momentum": 0.9}, False),
     ],
 )
-def test_updates__are_own_work_only_for_one_learner_without_an_outer_step(
+def test_updates__are_own_work_only_without_an_outer_step(
     names: str, merge: str, changes: dict[str, float], returns_own_work: bool
 ) -> None:
     bench = Bench(learners=len(names), merge=merge)

@@ -143,7 +143,7 @@ class IncomingUpdates:
         if self._config.apply != "rebase" or self._config.locked or update.exact:
             return 1.0
         if self._forecast.returns_own_work:
-            return 1.0  # The later steps began from this very update, so they repeat none of it.
+            return 1.0  # The later steps began where this update ends, so they repeat none of it.
         unmerged_steps = fragment.ledger.local_steps
         if self._async_copies:
             unmerged_steps += 1  # The copy ends after the current step.

@@ -15,12 +15,14 @@ from atoll.method.rules import MERGE_RULES, effective_learners
 from atoll.method.weighting import Absent, Weighted, Work, weigh, weigh_as_paper
 from atoll.protocol.messages import ContributionId
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.site_changes import shortfall_of
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Input, Merge, MergeDone
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.member_parts import LastWork
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
+from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards, combine_merges
 from atoll.syncer.machine.slots.slot import MergePlan, Slot, SlotCause, SlotState, slot_line
@@ -134,7 +136,8 @@ class Merging:
         weights, scale = self._weigh(slot, works)
         rule = MERGE_RULES[self._config.merge]
         rounds = slot.number / self._config.fragments
-        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)
+        shortfall = self._shortfall(slot) if rule.catches_up else 1.0
+        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress, shortfall)
         backlog_weight = 0.0
         adopted = None
         if any(map(self.backlog.includes, slot.inputs)):
@@ -156,6 +159,15 @@ class Merging:
             backlog_weight=backlog_weight,
             adopted=adopted,
         )
+
+    def _shortfall(self, slot: Slot) -> float:
+        """Return the shortfall of the fastest learner, whose step the merge's scale already keeps."""
+        timed = [member for member in slot.ready if member.tokens_per_ns]
+        if not timed or self._ctx.fleet.private:  # With private data, each site makes all steps of its own recipe.
+            return 1.0
+        fastest = max(timed, key=lambda member: member.tokens_per_ns)
+        fleet_speed = fsum(member.tokens_per_ns for member in timed) / fastest.tokens_per_ns
+        return shortfall_of(self._ctx.plan, changes_for(self._ctx, fastest), fleet_speed)
 
     def _weigh(self, slot: Slot, works: list[Work]) -> Weighted:
         """Compute the weights of a slot's inputs.
