@@ -3,6 +3,7 @@
     python -m benchmarks.paper.gap                           # the stored table
     python -m benchmarks.paper.gap --rows far-8 --seeds 3    # first trains the trials of this row that are missing
     python -m benchmarks.paper.gap --rows far-8 --tune       # first tunes its baseline
+    python -m benchmarks.paper.gap --yardstick nano --seeds 3    # one of five recipes, on two and on eight sites
 
 The gap is the held-out loss above the baseline's. Atoll gets the baseline's best stored recipe, its default settings,
 and the timing of one of benchmarks/conditions.py. Training needs `tokenizers`, g++ and the Debian package dict-gcide,
@@ -62,10 +63,13 @@ ROWS = {
     "kills": Row("8 sites, killed 64 times", kills=64),
     "outage": Row("4 sites, no merges for a tenth of the run", "4", outage_rounds=7),
     "muon": Row("8 sites, Muon", recipe="llama-muon"),
-    "gpt": Row("8 sites, the GPT on which we tune", recipe="pretrain"),
+    "muon-2": Row("2 sites, Muon", "2", recipe="llama-muon"),
 }
 OVERVIEW = ("far-2", "far-8", "unequal", "kills")
 """The rows of the README."""
+YARDSTICK = {"pretrain": "GPT", "llama": "Llama", "nano": "Nano", "tied": "Tied", "experts": "Experts"}
+"""Five different recipes. We choose rules on the first three, and judge them on the others."""
+YARDSTICK_FLEETS = ("2", "8")
 SLOPE_STEPS = 3072
 """Each baseline also runs for this many steps, which shows how much loss a doubling of its tokens is worth."""
 
@@ -76,6 +80,9 @@ class Options:
 
     rows: tuple[str, ...] = option(f"Row to train; can be repeated. Default: all of {', '.join(ROWS)}.", ())
     seeds: int = option("Train until each row has this many seeds.", 0)
+    yardstick: tuple[str, ...] = option(
+        f"Recipe to train on two and on eight sites, instead of rows; can be repeated: {', '.join(YARDSTICK)}.", ()
+    )
     tune: bool = option("Tune the baseline's learning rate and weight decay first.", False)
     settings: tuple[str, ...] = option("Settings of Atoll as NAME=VALUE, such as merge=average.", ())
     condition: str = option(f"Timing of all rows: {', '.join(CONDITIONS)}. Default: each row's own.", "")
@@ -162,8 +169,13 @@ def measured_seeds(row: Row, options: Options, results: Results) -> list[Measure
 
 def _cost_cells(seeds: list[Measured]) -> list[str]:
     """Return the gap and the extra tokens."""
-    gap = spread([seed.gap for seed in seeds], "+.1%") + {1: " (1 seed)", 2: " (2 seeds)"}.get(len(seeds), "")
-    return [gap, f"{fmean(seed.extra_tokens for seed in seeds):.0%}"]
+    return [_gap_cell([seed.gap for seed in seeds]), f"{fmean(seed.extra_tokens for seed in seeds):.0%}"]
+
+
+def _gap_cell(gaps: list[float]) -> str:
+    if not gaps:
+        return ""
+    return spread(gaps, "+.1%") + {1: " (1 seed)", 2: " (2 seeds)"}.get(len(gaps), "")
 
 
 def _markdown(cells: list[str]) -> str:
@@ -186,6 +198,24 @@ def table(options: Options, results: Results) -> Iterator[str]:
             yield _markdown([row.title, condition, f"{delay_steps:.1f}", f"{missed:.1%}", *_cost_cells(seeds)])
 
 
+def yardstick_rows(recipe: str) -> list[Row]:
+    return [Row(YARDSTICK[recipe], fleet, recipe=recipe, steps=RECIPES[recipe].steps) for fleet in YARDSTICK_FLEETS]
+
+
+def gaps_of(row: Row, options: Options, results: Results) -> list[float]:
+    """Return the gap of each stored seed. Unlike `measured_seeds`, this needs no longer baseline."""
+    comparisons = map(comparison_of(row, options, results).with_seed, count())
+    complete = takewhile(lambda jobs: jobs.atoll in results.stored and jobs.baseline in results.stored, comparisons)
+    return [results.stored[jobs.atoll].loss / results.stored[jobs.baseline].loss - 1 for jobs in complete]
+
+
+def yardstick(options: Options, results: Results) -> Iterator[str]:
+    """Yield the gaps of the five recipes in Markdown."""
+    yield _header(["Recipe", *(f"{fleet} far sites" for fleet in YARDSTICK_FLEETS)])
+    for recipe, title in YARDSTICK.items():
+        yield _markdown([title, *(_gap_cell(gaps_of(row, options, results)) for row in yardstick_rows(recipe))])
+
+
 def overview(results: Results) -> Iterator[str]:
     """Yield the README's table in Markdown. The baseline has the speed of all sites, if none is slow."""
     yield _header(["Sites", "Faster than one site", "Higher held-out loss"])
@@ -200,15 +230,17 @@ def main(options: Options) -> int:
     check_choice("condition", options.condition, ("", *CONDITIONS))
     check_between("seeds", options.seeds, 0, 100)
     config_in({"run_id": "check", "interval": 24} | dict(map(setting_of, options.settings)))
-    rows = [ROWS[check_choice("row", name, tuple(ROWS))] for name in options.rows or ROWS]
+    recipes = [check_choice("yardstick", name, tuple(YARDSTICK)) for name in options.yardstick]
+    rows = [ROWS[check_choice("row", name, tuple(ROWS))] for name in options.rows or (() if recipes else ROWS)]
     with stored_trials(options.results, again=options.again) as results:
-        for row in rows:
+        for row in [*rows, *(row for recipe in recipes for row in yardstick_rows(recipe))]:
             if options.tune:
                 _tune(row, results)
             comparison = comparison_of(row, options, results)
-            seeds = options.seeds or len(measured_seeds(row, options, results))
-            results.of(job for seed in range(seeds) for job in comparison.with_seed(seed))
-    print("\n".join(table(options, results)))
+            for seed in range(options.seeds or len(gaps_of(row, options, results))):
+                atoll, baseline, slope_baseline = comparison.with_seed(seed)
+                results.of([atoll, baseline, slope_baseline] if row in rows else [atoll, baseline])
+    print(*table(options, results), "", *yardstick(options, results), sep="\n")
     if options == Options():
         print("", *overview(results), sep="\n")
     return 0

@@ -101,11 +101,14 @@ class OwnMuon(getattr(torch.optim, "Muon", torch.optim.Optimizer)):  # type: ign
         full = direction.full_tensor() if hasattr(direction, "full_tensor") else direction
         dtype = torch.float32 if full.device.type == "cpu" else torch.bfloat16
         orthogonalized = orthogonal(full.to(dtype), group["ns_coefficients"], group["ns_steps"], group["eps"])
-        param.mul_(1 - group["lr"] * group["weight_decay"])
+        self._decay(param, orthogonalized, group)
         local = local_of(param)
         rate = group["lr"] * max(1.0, rows / columns) ** 0.5
         for region, local_region in regions_of("a matrix", param):
             local_region.of(local).add_(region.of(orthogonalized).to(param.dtype), alpha=-rate)
+
+    def _decay(self, param: Tensor, direction: Tensor, group: dict[str, Any]) -> None:
+        param.mul_(1 - group["lr"] * group["weight_decay"])
 
 
 def orthogonal(matrix: Tensor, coefficients: Sequence[float], steps: int, eps: float) -> Tensor:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gzip
 import re
+from collections.abc import Callable
 from math import sqrt
 from pathlib import Path
 from statistics import fmean
@@ -35,15 +36,20 @@ COS = ANGLES.cos()
 SIN = ANGLES.sin()
 
 
+def dictionary_text() -> str:
+    """Return the dictionary without its layout. Raises DataError if it is not installed."""
+    if not DICTIONARY.exists():
+        raise DataError(f"{DICTIONARY} is missing; install the Debian package dict-gcide")
+    text = gzip.decompress(DICTIONARY.read_bytes()).decode(errors="ignore")
+    return re.sub(r"\s+", " ", text.replace("[1913 Webster]", ""))
+
+
 def _tokens(folder: Path, vocabulary: int) -> np.ndarray:
     """Return the whole dictionary as BPE tokens, which are cached in `folder`."""
     if not (path := folder / f"gcide-{vocabulary}.npy").exists():
-        if not DICTIONARY.exists():
-            raise DataError(f"{DICTIONARY} is missing; install the Debian package dict-gcide")
         from tokenizers import ByteLevelBPETokenizer
 
-        text = gzip.decompress(DICTIONARY.read_bytes()).decode(errors="ignore")
-        text = re.sub(r"\s+", " ", text.replace("[1913 Webster]", ""))
+        text = dictionary_text()
         pieces = [text[start : start + PIECE_CHARACTERS] for start in range(0, len(text), PIECE_CHARACTERS)]
         tokenizer = ByteLevelBPETokenizer()
         tokenizer.train_from_iterator(pieces[::10], vocab_size=vocabulary, show_progress=False)
@@ -56,22 +62,22 @@ def _normalized(x: Tensor) -> Tensor:
     return F.layer_norm(x, x.shape[-1:])
 
 
-def _heads(qkv: Tensor) -> Tensor:
+def heads(qkv: Tensor) -> Tensor:
     """Split [B, T, 3 C] into queries, keys and values [3, B, N, T, D]."""
     return qkv.unflatten(-1, (3, -1, HEAD_WIDTH)).permute(2, 0, 3, 1, 4)
 
 
-def _attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
     """Return the causal attention of [B, N, T, D] as [B, T, C]."""
     return F.scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2).flatten(2)
 
 
-def _rotated(x_BNTD: Tensor) -> Tensor:
+def rotated(x_BNTD: Tensor) -> Tensor:
     left, right = x_BNTD.chunk(2, -1)
     return torch.cat([left * COS - right * SIN, left * SIN + right * COS], -1)
 
 
-def _initialize(model: nn.Module, width: int) -> None:
+def initialize(model: nn.Module, width: int) -> None:
     for weight in model.parameters():
         if weight.dim() == 2:
             nn.init.normal_(weight, std=0.4 / sqrt(width))
@@ -88,7 +94,7 @@ class Block(nn.Module):
         self.down = nn.Linear(4 * width, width, bias=False)
 
     def forward(self, x_BTC: Tensor) -> Tensor:
-        x_BTC = x_BTC + self.out(_attend(*_heads(self.qkv(_normalized(x_BTC)))))
+        x_BTC = x_BTC + self.out(attend(*heads(self.qkv(_normalized(x_BTC)))))
         return x_BTC + self.down(F.relu(self.up(_normalized(x_BTC))))
 
 
@@ -101,7 +107,7 @@ class Gpt(nn.Module):
         self.positions = nn.Embedding(CONTEXT, width)
         self.lm_head = nn.Linear(width, vocabulary, bias=False)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(LAYERS)))
-        _initialize(self, width)
+        initialize(self, width)
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.lm_head(_normalized(self.blocks(self.words(tokens) + self.positions.weight)))
@@ -129,8 +135,8 @@ class LlamaBlock(nn.Module):
         self.down = nn.Linear(3 * width, width, bias=False)
 
     def forward(self, x_BTC: Tensor) -> Tensor:
-        query, key, value = _heads(self.qkv(self.attention_norm(x_BTC)))
-        x_BTC = x_BTC + self.out(_attend(_rotated(query), _rotated(key), value))
+        query, key, value = heads(self.qkv(self.attention_norm(x_BTC)))
+        x_BTC = x_BTC + self.out(attend(rotated(query), rotated(key), value))
         normalized_BTC = self.mlp_norm(x_BTC)
         return x_BTC + self.down(F.silu(self.gate(normalized_BTC)) * self.up(normalized_BTC))
 
@@ -144,7 +150,7 @@ class Llama(nn.Module):
         self.lm_head = nn.Linear(width, vocabulary, bias=False)
         self.blocks = nn.Sequential(*(LlamaBlock(width) for _ in range(LAYERS)))
         self.norm = nn.RMSNorm(width, RMS_EPS)
-        _initialize(self, width)
+        initialize(self, width)
         self.compile(dynamic=False)
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -161,7 +167,7 @@ class Pretraining(Task):
         self,
         folder: Path,
         *,
-        model: type[Gpt | Llama] = Gpt,
+        model: Callable[[int, int], nn.Module] = Gpt,
         width: int = 64,
         rows: int = 64,
         vocabulary: int = 512,

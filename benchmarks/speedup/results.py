@@ -24,11 +24,12 @@ from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.conditions import CONDITIONS
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
+from benchmarks.speedup.other_recipes import ROWS, Mixture, NanoRecipe, TiedRecipe
 from benchmarks.speedup.pretraining_task import Llama, Pretraining, TiedGpt
 from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
 from benchmarks.speedup.toy_tasks import Gan, SmallData
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
-from benchmarks.speedup.tuning_tasks import Guesses, Preferences, Prose
+from benchmarks.speedup.tuning_tasks import Preferences, Prose
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
 ONE = Machine()
@@ -101,10 +102,7 @@ RECIPES = {
     "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008, ("2",), False),
     "sft": Recipe("Pretrained GPT, low learning rate", Prose, 384, 3e-4, ("2",), False),
     "dpo": Recipe("DPO with LoRA, low learning rate", Preferences, 384, 1e-3, ("2",), False),
-    "classifier": Recipe("MiniLM, low learning rate", functools.partial(Intents, lora=False), 384, 1e-4, ("2",), False),
     "sft-best": Recipe("Pretrained GPT, best learning rate", Prose, 384, 2.4e-3, ("2",), False),
-    "grpo": Recipe("GRPO, all weights", functools.partial(Guesses, lora=False), 384, 1e-6, ("2",), False),
-    "grpo-lora": Recipe("GRPO with LoRA", functools.partial(Guesses, lora=True), 384, 1e-4, ("2",), False),
     "pretrain": Recipe("Pretraining", Pretraining, 1536, 8e-3),
     "pretrain-words": Recipe(
         "Pretraining, 8,192 words", functools.partial(Pretraining, rows=16, vocabulary=8192), 768, 4e-3
@@ -112,6 +110,9 @@ RECIPES = {
     "pretrain-tied": Recipe("Pretraining, tied", functools.partial(Pretraining, rows=16, model=TiedGpt), 768, 4e-3),
     "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 16e-3),
     "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 8e-3),
+    "nano": Recipe("In the style of nanochat", NanoRecipe, 1024, 0.02),
+    "tied": Recipe("Tied, with QK norm and a stable rate", TiedRecipe, 1024, 8e-3),
+    "experts": Recipe("Mixture of experts", functools.partial(Pretraining, model=Mixture, rows=ROWS), 1024, 8e-3),
     "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4, ("2",), False),
     "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),

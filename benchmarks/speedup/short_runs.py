@@ -1,28 +1,29 @@
-"""Do learners that divide a short recipe's rows reach that recipe's result? Solo runs keep its rate here."""
+"""Outside pretraining, do learners reproduce the recipe's result? And what does a wrong purpose cost?"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from statistics import fmean
 
-from benchmarks.speedup.results import RECIPES, Job, Results, speedup, spread
+from benchmarks.speedup.results import RECIPES, Job, Results, spread
 
-SHORT_RECIPES = ("sft", "dpo", "classifier", "sft-best", "gpt")
-SOLO_LENGTHS = (0.25, 0.5, 1)
-"""Lengths of the solo runs, as shares of the recipe's steps."""
-UNCHANGED = "keep_recipe=1"
+SHORT_RECIPES = ("gan", "small-data", "sft", "sft-best", "dpo")
+FLEETS = ("2", "4")
+BY_STEPS = ("gan",)
+"""In these recipes, each learner makes all steps. In the others, they divide the epochs."""
 
 
 def tables(results: Results, seeds: int) -> Iterator[str]:
     """Yield the lines of both tables in Markdown."""
-    yield "| Recipe | Loss alone | 2 learners | 4 learners | 8 learners | 4 with `--keep-recipe` |\n" + "|---" * 6 + "|"
+    yield "| Recipe | Loss alone | 2 learners | 4 learners |\n|---|---|---|---|"
     for name in SHORT_RECIPES:
-        jobs = [*(_divided(name, fleet) for fleet in "248"), _divided(name, "4")._replace(settings=UNCHANGED)]
-        alone = spread([outcome.loss for outcome in results.of_seeds([_solo(name)], seeds)[0]], ".3f")
-        yield f"| {RECIPES[name].title} | {alone} | {' | '.join(_cells(results, jobs, seeds))} |"
-    names = "sft", "sft-best"
-    yield f"\n| Run | {' | '.join(RECIPES[name].title for name in names)} |\n|---|---|---|"
-    for title in _variants(names[0]):
-        yield f"| {title} | {' | '.join(_cells(results, [_variants(name)[title] for name in names], seeds))} |"
+        alone = spread(_losses(results, _solo(name), seeds), ".3f")
+        cells = [_change(results, _divided(name, fleet), seeds) for fleet in FLEETS]
+        yield f"| {RECIPES[name].title} | {alone} | {' | '.join(cells)} |"
+    yield "\n| Two learners | By default | With `--purpose fine-tuning` |\n|---|---|---|"
+    for title, job in _unclear_purposes().items():
+        cells = [_change(results, job._replace(settings=settings), seeds) for settings in ("", "purpose=fine-tuning")]
+        yield f"| {title} | {' | '.join(cells)} |"
 
 
 def _solo(name: str) -> Job:
@@ -30,26 +31,29 @@ def _solo(name: str) -> Job:
 
 
 def _divided(name: str, fleet: str) -> Job:
-    return _solo(name)._replace(fleet=fleet, atoll=True, accumulation=1)
+    return _solo(name)._replace(fleet=fleet, atoll=True, accumulation=int(name not in BY_STEPS))
 
 
-def _variants(name: str) -> dict[str, Job]:
+def _with_batch(name: str) -> Job:
     solo = _solo(name)
-    four = _divided(name, "4")
+    return solo._replace(fleet="2", atoll=True, translated=True, batch=0.5, batches=solo.steps)
+
+
+def _unclear_purposes() -> dict[str, Job]:
     return {
-        "4 learners, if the recipe accumulates 4 batches": four._replace(accumulation=4),
-        "4 learners that can merge only every 24 steps": four._replace(settings="interval=24"),
-        "4 learners, of which one joins after 48 steps": _divided(name, "late"),
-        "1 machine at twice the rate, for half the steps": solo._replace(steps=solo.steps // 2, lr=2 * solo.lr),
-        "4 machines, data-parallel at twice the rate": solo._replace(steps=solo.steps // 4, lr=2 * solo.lr, fleet="4"),
+        "A pretraining that states no batch": _divided("gpt", "2"),
+        "A fine-tuning that states its batch": _with_batch("sft-best"),
+        "A classifier on small data that states its batch": _with_batch("small-data"),
     }
 
 
-def _cells(results: Results, jobs: Sequence[Job], seeds: int) -> Iterator[str]:
-    """Yield each job's speedup, with its mean loss. Its time includes the final round."""
-    for job, runs in zip(jobs, results.of_seeds(jobs, seeds), strict=True):
-        solo = _solo(job.recipe)
-        solos = results.of_seeds([solo._replace(steps=int(share * solo.steps)) for share in SOLO_LENGTHS], seeds)
-        curves = ({int(outcome.time): outcome.loss for outcome in of_seed} for of_seed in zip(*solos, strict=True))
-        speedups = [speedup(run.loss, curve) / run.time for run, curve in zip(runs, curves, strict=True)]
-        yield f"{spread(speedups)} ({sum(run.loss for run in runs) / seeds:.3f})"
+def _losses(results: Results, job: Job, seeds: int) -> list[float]:
+    [outcomes] = results.of_seeds([job], seeds)
+    return [outcome.loss for outcome in outcomes]
+
+
+def _change(results: Results, job: Job, seeds: int) -> str:
+    """Return a job's loss, and how far its mean is above that of training alone."""
+    losses = _losses(results, job, seeds)
+    change = fmean(losses) / fmean(_losses(results, _solo(job.recipe), seeds)) - 1
+    return f"{spread(losses, '.3f')} ({change:+.1%})"

@@ -22,7 +22,8 @@ from atoll.errors import ConfigError, DataError
 from benchmarks.recipe import data, evaluate
 from benchmarks.recipe.model import build_model
 from benchmarks.recipe.muon import ADAMW_SHARE
-from benchmarks.recipe.training import CLIP, PRESETS, WEIGHT_DECAY, make_optimizer, train_step
+from benchmarks.recipe.schedule import rate_factor
+from benchmarks.recipe.training import CLIP, PRESETS, WARMUP, WEIGHT_DECAY, make_optimizer, set_rate, train_step
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "language_model"
 EVAL_BYTES = 65_536
@@ -45,8 +46,6 @@ class Task(ABC):
     row_tokens = 1
     clip = float("inf")
     """Largest gradient norm."""
-    has_schedule = True
-    """Whether the learning rate follows a schedule. Otherwise it is constant."""
 
     @abstractmethod
     def build(self, seed: int) -> nn.Module:
@@ -55,6 +54,10 @@ class Task(ABC):
     def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
         """Return the inner optimizer for a peak learning rate."""
         return make_optimizer(model, lr=lr, weight_decay=WEIGHT_DECAY)
+
+    def schedule(self, optimizer: torch.optim.Optimizer, lr: float, progress: float) -> None:
+        """Set the hyperparameters for this progress from 0 to 1, given the peak learning rate."""
+        set_rate(optimizer, lr * rate_factor(progress, warmup=WARMUP))
 
     def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
         """Train on one batch, and return its loss."""

@@ -26,7 +26,6 @@ class Gan(Task):
     """Learns a Gaussian in four dimensions. Its loss is the mean distance between real and generated quantiles."""
 
     rows = 64
-    has_schedule = False
 
     def __init__(self) -> None:
         self._real = torch.tensor([2.0, -1.0, 0.5, 3.0]) + torch.tensor([0.5, 1.0, 0.3, 0.7]) * _normal(SAMPLES, 4, 0)
@@ -37,6 +36,9 @@ class Gan(Task):
 
     def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
         return torch.optim.Adam(model.parameters(), lr, (0.5, 0.999), fused=True)
+
+    def schedule(self, optimizer: torch.optim.Optimizer, lr: float, progress: float) -> None:
+        """Keep the rate constant."""
 
     def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
         (generator, critic) = model.children()

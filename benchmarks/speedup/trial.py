@@ -24,6 +24,7 @@ from atoll.method.batch_share import SiteBatch
 from atoll.method.inner_lr import warmup_factor
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
+from atoll.monitor.view.spikes import LossSpikes
 from atoll.protocol.config import INTERVAL, Length, Method, settings_of
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import Announce, SessionId
@@ -34,8 +35,6 @@ from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, Si
 from atoll.syncer.first_join import NewRun, decide_run
 from atoll.tensors.bits import PLAIN
 from benchmarks.conditions import Condition, mean_delay, missed_share
-from benchmarks.recipe.schedule import rate_factor
-from benchmarks.recipe.training import WARMUP, set_rate
 from benchmarks.speedup.faults import Fault
 from benchmarks.speedup.tasks import Batch, Task
 from simulator.specs import MS, LearnerSpec, S
@@ -144,6 +143,8 @@ class Outcome:
     """Mean steps from a capture to its update, under a condition."""
     missed: float | None = None
     """Share of the uploads that have missed their slot, under a condition."""
+    spikes: list[int] | None = None
+    """The steps at which the status would report a spike, for all machines. None: they were not counted."""
 
 
 class Trainee:
@@ -160,9 +161,15 @@ class Trainee:
 
     def train(self, progress: float, batch: Batch) -> None:
         """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
-        schedule = rate_factor(progress, warmup=WARMUP) if self._task.has_schedule else 1.0
-        set_rate(self.optimizer, self._lr * schedule)
+        self._task.schedule(self.optimizer, self._lr, progress)
         self.losses.append(self._task.step(self.model, self.optimizer, batch))
+
+    def spikes(self) -> list[int]:
+        """Return the steps at which the status would report a spike, if each step had its own report."""
+        found = LossSpikes()
+        for step, loss in enumerate(self.losses):
+            found.add_loss("", loss, now_ns=step, slot=step)
+        return [spike.start_ns for spike in found.spikes]
 
 
 class Reader:
@@ -245,6 +252,7 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
     tokens = sum(line.tokens for line in world.records(SessionEndLine))
     time = world.records(SlotLine)[-1].now_ns / trial.step_ns
     outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
+    outcome = replace(outcome, spikes=sorted(step for body in bodies.values() for step in body.trainee.spikes()))
     steps = sum(line.steps for line in world.records(SessionEndLine))
     bits = [bodies[max(bodies)].wire.bits, merger(world).wire.bits]
     excluded = sorted({name for line in world.records(FleetLine) for name in line.excluded})
@@ -376,7 +384,8 @@ def data_parallel(trial: Trial, task: Task) -> Outcome:
     for step, machines in enumerate(present):
         inputs, targets = zip(*(readers[index].draw(rows[index]) for index in machines), strict=True)
         trainee.train(rows_before[step] / rows_before[-1], (torch.cat(inputs), torch.cat(targets)))
-    return _outcome(trial, task, trainee.model, trainee.losses, task.row_tokens * rows_before[-1], len(present))
+    outcome = _outcome(trial, task, trainee.model, trainee.losses, task.row_tokens * rows_before[-1], len(present))
+    return replace(outcome, spikes=trainee.spikes())
 
 
 def _machines_by_step(trial: Trial) -> list[Sequence[int]]:

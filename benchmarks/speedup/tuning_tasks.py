@@ -1,8 +1,7 @@
-"""Fine-tunings of a small GPT that has read Python sources: on Shakespeare's plays, with DPO, and with GRPO."""
+"""Fine-tunings of a small GPT that has read Python sources: on an English dictionary, and with DPO."""
 
 from __future__ import annotations
 
-import urllib.request
 from pathlib import Path
 
 import numpy as np
@@ -10,25 +9,25 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from atoll.errors import DataError
 from benchmarks.recipe import data
+from benchmarks.speedup.pretraining_task import dictionary_text
 from benchmarks.speedup.tasks import Batch, Text
 from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
 
-PROSE = "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt"
+PROSE_PIECES = 1000
+PIECE_BYTES = 1100
 MODEL = "mini"
 LENGTH = 32
 BETA = 0.1
 PRETRAINING = Trial(machines=(Machine(),), steps=3000, lr=4e-3)
 
 
-def _prose(folder: Path) -> data.Corpus:
-    if not (path := folder / "prose.txt").exists():
-        try:
-            urllib.request.urlretrieve(PROSE, path)
-        except OSError as error:
-            raise DataError(f"{PROSE} cannot be downloaded ({error}); save it as {path}") from error
-    train, heldout = np.split(np.fromfile(path, np.uint8), [path.stat().st_size * 9 // 10])
+def _prose() -> data.Corpus:
+    """Return about a megabyte of random pieces of the dictionary."""
+    text = np.frombuffer(dictionary_text().encode(), np.uint8)
+    pieces = text[: len(text) - len(text) % PIECE_BYTES].reshape(-1, PIECE_BYTES)
+    chosen = np.random.default_rng(0).choice(pieces, PROSE_PIECES, replace=False).flatten()
+    train, heldout = np.split(chosen, [len(chosen) * 9 // 10])
     return data.Corpus(name="prose", train=train, heldout=heldout)
 
 
@@ -45,11 +44,11 @@ def _pretrained(folder: Path) -> dict[str, Tensor]:
 
 
 class Prose(Text):
-    """Fine-tunes all weights. folder: keeps the text and the pretrained weights."""
+    """Fine-tunes all weights. folder: keeps the pretrained weights."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
-        super().__init__(MODEL, _prose(folder))
+        super().__init__(MODEL, _prose())
         self.row_tokens = LENGTH
         self._weights = _pretrained(folder)
 
@@ -117,44 +116,3 @@ class Preferences(Prose):
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def loss(self, model: nn.Module) -> float:
         return float(-torch.cat([model(part) for part in self._heldout.split(100)]).log_softmax(1)[:, 0].mean())
-
-
-class Guesses(Prose):
-    """GRPO with answers of one token, which are rewarded if they continue the text correctly.
-
-    The loss is the expected percentage of wrong answers. It is exact, so that even the effect of a rate of 1e-6 shows.
-    """
-
-    GROUP = 8
-
-    def __init__(self, folder: Path, *, lora: bool) -> None:
-        super().__init__(folder)
-        self.rows = 4
-        self._lora = lora
-
-    def build(self, seed: int) -> nn.Module:
-        torch.manual_seed(seed)
-        model = super().build(seed).bfloat16().float()  # Published checkpoints are rounded to bf16.
-        return _with_lora(model, seed) if self._lora else model
-
-    def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
-        policy_NV = model(batch[0]).flatten(0, 1).log_softmax(1)
-        targets_N1 = batch[1].reshape(-1, 1)
-        answers_NG = policy_NV.exp().multinomial(self.GROUP, replacement=True)
-        rewards_NG = (answers_NG == targets_N1).float()
-        deviation_N1, mean_N1 = torch.std_mean(rewards_NG, 1, keepdim=True)
-        optimizer.zero_grad()
-        loss_NG = policy_NV.gather(1, answers_NG) * (mean_N1 - rewards_NG) / (deviation_N1 + 1e-4)
-        loss_NG.mean().backward()
-        nn.utils.clip_grad_norm_(model.parameters(), self.clip)
-        optimizer.step()
-        return _wrong_percent(policy_NV.detach(), targets_N1)
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def loss(self, model: nn.Module) -> float:
-        inputs, targets = data.windows(self._corpus.heldout, LENGTH * np.arange(512), LENGTH)
-        return _wrong_percent(model(inputs).flatten(0, 1), targets)
-
-
-def _wrong_percent(logits_NV: Tensor, targets: Tensor) -> float:
-    return 100 * (1 - float(logits_NV.softmax(1).gather(1, targets.reshape(-1, 1)).mean()))

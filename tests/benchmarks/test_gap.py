@@ -48,8 +48,9 @@ def test_every_row__has_a_named_condition() -> None:
     assert {row.condition for row in gap.ROWS.values()} <= set(CONDITIONS)
 
 
-def test_the_docs__show_the_stored_table(stored: Results) -> None:
-    table = "\n".join(gap.table(gap.Options(), stored))
+@pytest.mark.parametrize("lines_of", [gap.table, gap.yardstick])
+def test_the_docs__show_the_stored_table(stored: Results, lines_of) -> None:
+    table = "\n".join(lines_of(gap.Options(), stored))
     assert table + "\n\n" in (ROOT / "docs/reference/quality.md").read_text()
     assert "seed" not in table, "every cell has three seeds"
 

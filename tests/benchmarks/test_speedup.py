@@ -50,21 +50,14 @@ def test_pages__show_the_stored_results() -> None:
     tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
     for name, seeds in (("fine-tune", 3), ("lora", 3), ("distilgpt2", 1), ("faults", 1)):
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
-    page, summary = ((ROOT / name).read_text() for name in ("benchmarks/trials.md", "docs/reference/quality.md"))
-    rows = [line for line in summary.splitlines() if line.startswith("| ") and line.count("|") > 4]
-    rows = [row for row in rows if row not in list(published.table())]  # These have a test of their own.
-    assert [
-        row
-        for row in rows
-        if row not in page and "GAN" not in row and "merge=average" not in row and "Class" not in row
-    ] == []
+    page = (ROOT / "benchmarks/trials.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
     assert "| 4, and 16 by day | 0.607 ± 0.002 |" in "\n".join(fleets.scavenging(results, 3))
     assert "| quorum 1, with grace | 1668 | 100% |" in "\n".join(fleets.unequal(results, 3))
     rows = [line for line in (*fleets.scavenging(results, 3), *fleets.unequal(results, 3)) if "|" in line]
     assert [line for line in rows if line not in (ROOT / "benchmarks/paper/README.md").read_text()] == []
-    experiments = "\n".join(short_runs.tables(results, 3)).splitlines()
-    assert [line for line in experiments if line not in page] == []
+    for table in "\n".join(short_runs.tables(results, 3)).split("\n\n"):
+        assert table + "\n\n" in (ROOT / "docs/reference/quality.md").read_text()
 
 
 def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:

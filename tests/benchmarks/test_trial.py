@@ -148,8 +148,12 @@ def test_a_sound_learner_that_differs__is_not_named(trial: Trial) -> None:
 @pytest.mark.slow
 def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None:
     trial = Trial(machines=(ONE, *[Machine(speed=0.25)] * 3), steps=288)
-    paper = decoupled(replace(trial, settings={"weighting": "paper", "outer_lr": 0.7, "outer_momentum": 0.5}), Points())
-    assert decoupled(trial, Points()).loss < data_parallel(replace(trial, machines=(ONE,)), Points()).loss < paper.loss
+    papers = {"merge": "orthogonalize", "weighting": "paper", "outer_lr": 0.7, "outer_momentum": 0.5}
+    paper = decoupled(replace(trial, settings=papers), Points())
+    orthogonalized = decoupled(replace(trial, settings={"merge": "orthogonalize"}), Points())
+    alone = data_parallel(replace(trial, machines=(ONE,)), Points())
+    assert orthogonalized.loss < alone.loss < paper.loss
+    assert decoupled(trial, Points()).loss == pytest.approx(alone.loss, rel=0.05), "catch-up reproduces the recipe"
 
 
 @pytest.mark.slow

@@ -23,7 +23,6 @@ class Chains(Task):
     rows = 2
     row_tokens = CONTEXT
     clip = 1.0
-    has_schedule = False
 
     def __init__(self, vocabulary: int, *, is_tied: bool) -> None:
         self._vocabulary = vocabulary
@@ -32,6 +31,9 @@ class Chains(Task):
         for branch in np.random.default_rng(0).integers(0, 2, 200 * (CONTEXT + 1) - 1):
             tokens.append((7 * tokens[-1] + 3 + 11 * branch) % USED_TOKENS)
         self._rows: Tensor = torch.tensor(tokens).view(-1, CONTEXT + 1)
+
+    def schedule(self, optimizer, lr: float, progress: float) -> None:
+        """Keep the rate constant."""
 
     def build(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
