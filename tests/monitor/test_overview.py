@@ -51,7 +51,7 @@ def test_old_files__are_not_read_again__and_the_figures_stay(run: Path, lines: l
         assert page_data(view)[key] == page_data(whole)[key]
 
 
-@pytest.mark.parametrize("old", [b"version", b"0000.jsonl", b"fragment_sizes"])
+@pytest.mark.parametrize("old", [b"format", b"0000.jsonl", b"fragment_sizes"])
 def test_an_overview_that_does_not_fit__is_ignored(run: Path, lines: list[Record], old: bytes) -> None:
     (run / OVERVIEW_FILE).write_bytes((run / OVERVIEW_FILE).read_bytes().replace(old, old[::-1]))
     assert len(fold_run(run).history.slots) == len(fold(lines).history.slots)

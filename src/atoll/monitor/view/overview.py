@@ -1,6 +1,7 @@
 """The read model of a run's closed tape files, saved so that no reader gets slower as the run gets older.
 
-`overview.msgpack` is only a cache. If it is missing, damaged or from another version, readers use the whole tape.
+`overview.msgpack` is only a cache. If it is missing or damaged, readers use the whole tape. That takes minutes for a
+run of a month, so a new version must go on reading the overviews of earlier ones.
 """
 
 from __future__ import annotations
@@ -9,14 +10,14 @@ import contextlib
 import threading
 import time
 from collections import Counter, defaultdict, deque
-from typing import Any, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
 from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location
-from atoll.common.version import __version__
 from atoll.errors import RunError
+from atoll.monitor.view.old_overview import upgrade_overview
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.tape.files import FILE_BYTES_MAX, read_tape_skipping_damage, tape_files
@@ -31,7 +32,8 @@ POLL_S = 60.0
 class Overview(msgspec.Struct):
     """The state of a view after it has read these tape files."""
 
-    version: str
+    format: Literal[2]
+    """Raise this whenever an older view would be misread, and convert that view in old_overview.py."""
     files: list[TapeFile]
     run_view: RunView
 
@@ -39,11 +41,11 @@ class Overview(msgspec.Struct):
 def load_overview(run: Location, view: RunView) -> int:
     """Bring a new view to the state of the overview, and return the number of tape files that it covers."""
     try:
-        saved = msgspec.msgpack.decode((run / OVERVIEW_FILE).read_bytes(), type=Overview, dec_hook=_decode_container)
+        saved = _decode(upgrade_overview((run / OVERVIEW_FILE).read_bytes()))
     except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return 0
     covered_files = tape_files(run / TAPE_FOLDER)[: len(saved.files)]
-    if saved.version != __version__ or saved.files != covered_files:
+    if saved.files != covered_files:
         return 0
     vars(view).update(vars(saved.run_view), live=view.live, all_sessions=view.all_sessions)
     return len(saved.files)
@@ -59,7 +61,7 @@ def update_overview(run: Location) -> None:
     for entry in read_tape_skipping_damage(run / TAPE_FOLDER, lambda _: None, covered_count, len(closed_files)):
         if entry.record is not None:
             view.feed(entry.record)
-    overview = Overview(__version__, closed_files, view)
+    overview = Overview(2, closed_files, view)
     write_atomic(run / OVERVIEW_FILE, msgspec.msgpack.encode(overview, enc_hook=list))
 
 
@@ -77,6 +79,10 @@ def keep_overview(run: Location) -> None:
                     previous_count = file_count
 
     threading.Thread(target=update_forever, name="atoll-overview", daemon=True).start()
+
+
+def _decode(data: bytes) -> Overview:
+    return msgspec.msgpack.decode(data, type=Overview, dec_hook=_decode_container)
 
 
 def _decode_container(container_type: Any, value: Any) -> Any:
