@@ -114,7 +114,6 @@ def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, mon
 
 def test_unknown_commands(capsys):
     assert "'status'" in refused(capsys, "statos")
-    assert "is now `atoll export`" in refused(capsys, "pull", "run", "--to", "models")
 
 
 @pytest.mark.parametrize("words", ["", "ticket", "stop", "rollback", "run", "status x"])

@@ -55,8 +55,3 @@ def test_set__changes_a_paused_run__and_leaves_it_paused(run: Path, capsys) -> N
     assert (stored.plan().length.tokens, stored.config().outer_lr) == (48_000, 0.25)
     assert main(["resume", str(run)]) == 0
     assert "has no syncer" in capsys.readouterr().out
-
-
-def test_standby_option__is_refused_with_its_replacement(run: Path, capsys) -> None:
-    assert main(["syncer", "--run", str(run), "--standby"]) == 2
-    assert "the same `atoll syncer` command on every machine" in capsys.readouterr().err

@@ -92,8 +92,6 @@ def test_numbers__may_have_a_suffix(words: str, value: float) -> None:
         (f"{SYNCER} --set interval=1e999999999", "interval='1e999999999' must be a whole number"),
         (f"{SYNCER} --set interval=nan", "interval='nan' must be a whole number"),
         (f"{SYNCER} --set interval=4MB", "interval='4MB' must be a whole number"),
-        (f"{SYNCER} --set batch-tokens=4M", "batch-tokens was removed; state the recipe's batch"),
-        ("set run batch-tokens=4M", "batch-tokens was removed; state the recipe's batch"),
         ("set run expected-learners=4", "expected-learners belongs to the run's plan"),
         (f"{SYNCER} --set outer-lr=0,5", "outer-lr='0,5' must be a number"),
         (f"{SYNCER} --set intervall=8", "'intervall' is not a setting; did you mean 'interval'?"),
@@ -131,11 +129,6 @@ def test_respell__leaves_words_paths_and_quoted_text_alone() -> None:
 
 
 @pytest.mark.parametrize("command", ["run", "syncer"])
-def test_old_spelling__names_the_new_one(refusal, command: str) -> None:
+def test_a_setting_as_an_option__names_set(refusal, command: str) -> None:
     for name in SETTINGS:
-        assert refusal(f"{command} --{name} 2") == f"`--{name}` is now `--set {name}=VALUE`\n"
-    assert refusal(f"{command} --min-ready=2") == "`--min-ready` is now `--expected-learners`\n"
-
-
-def test_stop__with_the_old_flag__ends_nothing_and_names_pause(refusal) -> None:
-    assert refusal("stop run --pause") == "`--pause` is now `atoll pause RUN`\n"
+        assert refusal(f"{command} --{name} 2") == f"`--{name}` is a setting; give it as `--set {name}=VALUE`\n"

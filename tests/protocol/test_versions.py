@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.common.version import __version__
-from atoll.protocol.versions import PROTOCOL_VERSION, protocol_fault, with_own_version
+from atoll.protocol.versions import PROTOCOL_VERSION, protocol_fault
 
 MAJOR, MINOR, *_ = __version__.split(".")
 
@@ -16,15 +16,13 @@ def test_another_patch_release__may_join() -> None:
 
 @pytest.mark.parametrize(
     ("protocol", "version", "named"),
-    [(PROTOCOL_VERSION, f"{MAJOR}.{MINOR}1.0", f"{MAJOR}.{MINOR}1.0"), (21, "", "0.9"), (99, "7.0.0", "7.0.0")],
+    [
+        (PROTOCOL_VERSION, f"{MAJOR}.{MINOR}1.0", f"{MAJOR}.{MINOR}1.0"),
+        (21, "", "of an unknown version"),
+        (99, "7.0.0", "7.0.0"),
+    ],
 )
 def test_another_minor_version__is_refused_with_both(protocol: int, version: str, named: str) -> None:
     fault = protocol_fault(protocol, version)
     assert f"Atoll {named} " in fault
     assert f"the syncer has {__version__} " in fault
-
-
-def test_refusal_by_version_0_9__gets_the_sites_version() -> None:
-    old = "the learner speaks protocol 24, the syncer 21 (Atoll 0.9.0); start a new run with `--init OLD/model`"
-    assert with_own_version(old).startswith(f"this site has Atoll {__version__}, and the syncer has 0.9.0;")
-    assert "--init" not in with_own_version(old)

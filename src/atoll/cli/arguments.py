@@ -15,7 +15,7 @@ import click
 from click.core import ParameterSource
 
 from atoll.cli.main import CONTEXT_SETTINGS
-from atoll.cli.settings import REMOVED_SETTINGS, Setting, parse_settings, respell, spelling_of
+from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
 from atoll.cli.values import LocalPathType, LocationType, NumberType, SecondsType, WholeNumberType
 from atoll.common.bucket import BucketPath, Location
 from atoll.common.options import dashed, is_setting
@@ -42,16 +42,11 @@ class DataclassCommand(click.Command):
         kind: type[Any],
         function: Callable[[Any], Any],
         usual: Mapping[str, Any],
-        renamed: Mapping[str, str],
-        removed: Mapping[str, str],
         context_settings: Mapping[str, Any],
     ) -> None:
         self._kind = kind
-        self._removed = removed
         self._function = function
         self._settings = _settings_of(kind, usual)
-        spellings = [spelling_of(setting.name) for setting in self._settings]
-        self._renamed = {f"--{name}": f"--set {name}=VALUE" for name in spellings} | dict(renamed)
         super().__init__(
             kind.__name__.lower(),
             help=kind.__doc__,
@@ -64,10 +59,9 @@ class DataclassCommand(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            if error.option_name in self._renamed:
-                raise ConfigError(f"`{error.option_name}` is now `{self._renamed[error.option_name]}`") from None
-            if error.option_name in self._removed:
-                raise ConfigError(f"`{error.option_name}` was removed; {self._removed[error.option_name]}") from None
+            name = error.option_name.removeprefix("--")
+            if name in (spelling_of(setting.name) for setting in self._settings):
+                raise ConfigError(f"`{error.option_name}` is a setting; give it as `--set {name}=VALUE`") from None
             raise
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -90,7 +84,7 @@ class DataclassCommand(click.Command):
         for option in self._options():
             flag = option.opts[0]
             remedies[flag.removeprefix("--")] = f"has an option of its own; use {flag}"
-        return remedies | REMOVED_SETTINGS
+        return remedies
 
     def _typed_spellings(self) -> dict[str, str]:
         """Return the spelling of each setting, and of each option on this command line, by the field's name."""
@@ -109,8 +103,6 @@ def command[Options](
     kind: type[Options],
     *,
     usual: Mapping[str, Any] | None = None,
-    renamed: Mapping[str, str] | None = None,
-    removed: Mapping[str, str] | None = None,
     **context_settings: Any,
 ) -> Callable[[Callable[[Options], Any]], click.Command]:
     """Return a decorator that turns a function of the dataclass `kind` into a command.
@@ -118,13 +110,9 @@ def command[Options](
     Args:
         kind: Its docstring is the command's help, and its fields are the options and arguments.
         usual: Effective defaults of options whose value is None, for the help.
-        renamed: Options of earlier versions, each with its replacement.
-        removed: Options of earlier versions that have no replacement, each with advice.
         context_settings: Settings of the command's `click.Context`.
     """
-    return lambda function: DataclassCommand(
-        kind, function, usual or {}, renamed or {}, removed or {}, context_settings
-    )
+    return lambda function: DataclassCommand(kind, function, usual or {}, context_settings)
 
 
 def parse[Options](kind: type[Options], name: str, argv: Sequence[str], program: str = "atoll") -> Options:

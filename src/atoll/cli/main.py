@@ -42,10 +42,6 @@ OTHER_COMMANDS = {
 }
 COMMANDS = EVERYDAY_COMMANDS | OTHER_COMMANDS
 """Summary of each command. The command NAME is `main` in cli/NAME.py."""
-REMOVED = {
-    "pull": "`atoll pull` is now `atoll export`, with the same options",
-    "backup": "`atoll backup` was removed; keep the run in a bucket instead, with --run s3://BUCKET/PATH",
-}
 LONG_RUNNING = frozenset({"run", "compare", "syncer", "shard", "eval", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
@@ -60,8 +56,6 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] in REMOVED and not ctx.resilient_parsing:
-            raise ConfigError(REMOVED[args[0]])
         name, _, rest = super().resolve_command(ctx, args)
         # Turn gRPC's log off, or strangers who connect could fill the disk.
         # Commands that start the user's scripts are an exception, because those would inherit the setting.

@@ -26,7 +26,7 @@ from atoll.launcher.environment import sharing_notice
 from atoll.launcher.idle.lender import Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import LocalRun
 from atoll.launcher.nodes.site import site_of
-from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS, RunOptions
+from atoll.launcher.options import HELP_DEFAULTS, RunOptions
 from atoll.launcher.processes import Processes, syncer_arguments
 from atoll.learner.process.default_name import hold_default_name
 from atoll.protocol.ticket import JOIN, OFF, is_off, is_path, is_ticket, read_ticket, source_of
@@ -39,7 +39,7 @@ UNWRITABLE_ERRORS = (*FULL_ERRORS, errno.EROFS, errno.EACCES)
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
-@arguments.command(Run, usual=HELP_DEFAULTS, renamed=RENAMED_OPTIONS, allow_interspersed_args=False)
+@arguments.command(Run, usual=HELP_DEFAULTS, allow_interspersed_args=False)
 def main(options: Run) -> int:
     """Return 0 at the end of the run or the job, 1 if a script has failed, and 128 plus the number of a signal."""
     if not options.script:

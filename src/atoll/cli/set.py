@@ -9,7 +9,7 @@ from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.cli.continuation import TICKETS_EXPIRED, how_to_continue
 from atoll.cli.run_end import refresh_summary
-from atoll.cli.settings import REMOVED_SETTINGS, Setting, parse_settings, respell, spelling_of
+from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
 from atoll.common.bucket import Location
 from atoll.common.options import argument
 from atoll.errors import ConfigError, RunError
@@ -97,7 +97,7 @@ def changes_of(words: Sequence[str]) -> dict[str, int | float]:
     if not words:
         raise ConfigError(f"nothing to change; give NAME=VALUE, like outer-lr=0.5, for {names}")
     fixed = {spelling_of(field.name): f"cannot change during a run; choose from {names}" for field in fields(RunConfig)}
-    values = parse_settings(words, [_setting(name) for name in TUNABLE], fixed | PLANNED | REMOVED_SETTINGS)
+    values = parse_settings(words, [_setting(name) for name in TUNABLE], fixed | PLANNED)
     return {name: SWITCH.index(value) if isinstance(value, str) else value for name, value in values.items()}
 
 

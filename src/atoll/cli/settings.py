@@ -13,9 +13,6 @@ from atoll.errors import ConfigError, nearest
 Value = int | float | str
 SHORT_NAMES = {"grace_factor": "grace"}
 """Names on the command line that differ from those in the code by more than their dashes."""
-REMOVED_SETTINGS = {
-    "batch-tokens": "was removed; state the recipe's batch with --recipe-batch-tokens, or give the length in --tokens"
-}
 QUOTED_TEXT_OR_NAME = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|`[^`]*`|(?<!\S)(?P<name>\w+)(?=[=,; ]|$)""")
 
 

@@ -43,7 +43,7 @@ class ShardCommand:
     cores: int | None = option("Number of cores to use. Default: all.")
 
 
-@command(ShardCommand, renamed={"--shard-threads": "--cores"})
+@command(ShardCommand)
 def main(options: ShardCommand) -> int:
     """Return 0 when the run is over, 130 if a signal ended the command earlier."""
     from atoll.syncer.workers.extra_machine import MachineOptions, serve_machine

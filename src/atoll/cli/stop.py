@@ -32,7 +32,7 @@ class Stop:
     run: Location = argument("Directory or bucket of the run.")
 
 
-@arguments.command(Stop, renamed={"--pause": "atoll pause RUN"})
+@arguments.command(Stop)
 def main(options: Stop) -> int:
     """Return 0 if the run is over, 1 if it ended without a model."""
     run = StoredRun(options.run)

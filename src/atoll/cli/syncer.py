@@ -24,7 +24,7 @@ from atoll.common.priority import yield_to_training
 from atoll.common.script_events import report_line
 from atoll.common.stdio import exiting_on_signals
 from atoll.errors import AtollError, FencedError, RunError
-from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS
+from atoll.launcher.options import HELP_DEFAULTS
 from atoll.launcher.preflight import ANY_PORT, check_port, check_run_dir, free_port, where_to_listen
 from atoll.launcher.process_registry import read_listening, unregister_syncer
 from atoll.monitor.remote.remote_status import public_status
@@ -49,10 +49,9 @@ from atoll.syncer.workers.placement import Placement
 RETRY_S = 1.0
 RETURN_S = 10.0
 """Time in which the sites of a paused run reconnect. They wait without a limit, so none may miss the run's end."""
-NO_STANDBY_OPTION = "run the same `atoll syncer` command on every machine, and it leads or stands by as needed"
 
 
-@command(SyncerCommand, usual=HELP_DEFAULTS, renamed=RENAMED_OPTIONS, removed={"--standby": NO_STANDBY_OPTION})
+@command(SyncerCommand, usual=HELP_DEFAULTS)
 def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the number of a signal that ends this syncer earlier."""
     if options.expected_learners is not None:

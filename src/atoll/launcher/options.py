@@ -22,10 +22,6 @@ EXPECTED_LEARNERS_HELP = (
     "Number of learners on all machines to wait for, and to size the syncer by. Training begins when they are ready, "
     "or after 30 seconds if some have not connected. More may join at any time."
 )
-RENAMED_OPTIONS = {
-    "--min-ready": "--expected-learners",
-    "--shard-threads": "--syncer-cores",
-}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -30,7 +30,6 @@ from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RefusalKind, Refuse, Welcome
 from atoll.protocol.shared_memory import plan_of
-from atoll.protocol.versions import with_own_version
 from atoll.tensors.layout import Layout
 
 _log = logging.getLogger("atoll")
@@ -148,5 +147,5 @@ def _error_of(refusal: Refuse, address: str) -> AtollError:
         case RefusalKind.OTHER_PLAN:
             return OtherPlanError(refusal.message)
         case RefusalKind.LAYOUT | RefusalKind.CHECKPOINT | RefusalKind.PROTOCOL:
-            return RefusedError(f"the syncer at {address} refused: {with_own_version(refusal.message)}")
+            return RefusedError(f"the syncer at {address} refused: {refusal.message}")
     return JoinError(f"the syncer at {address} refused: {refusal.message}")

@@ -17,7 +17,7 @@ from atoll.protocol.bulk_messages import WATCHED, WatchQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.ticket import OVER, access_to, is_over, is_path
-from atoll.protocol.versions import PROTOCOL_VERSION, with_own_version
+from atoll.protocol.versions import PROTOCOL_VERSION
 
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 30.0
@@ -120,7 +120,7 @@ class RunWatch:
             if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 return None
             if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
-                refusal = syncer.failure(error.code(), with_own_version(error.details()))
+                refusal = syncer.failure(error.code(), error.details())
                 return HopError(Hop.SYNCER, refusal.text, final=True)
             return syncer.failure(error.code(), error.details())
         except HopError as error:
