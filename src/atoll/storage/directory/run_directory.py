@@ -14,7 +14,6 @@ model/               the final model (storage/models/final_model.py)
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import stat
 import tomllib
@@ -24,6 +23,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
+import tomli_w
 
 from atoll.common.atomic_files import (
     create_exclusively,
@@ -342,24 +342,9 @@ def owner_of(path: Location) -> str | None:
 
 def toml_bytes(values: Mapping[str, Value]) -> bytes:
     """Encode as TOML. File names keep their bytes, whatever their encoding."""
-    return os.fsencode(to_toml(values))
+    return os.fsencode(tomli_w.dumps(values))
 
 
 def read_toml(file: Location) -> dict[str, Any]:
     """Read a TOML file. Raises OSError or tomllib.TOMLDecodeError."""
     return tomllib.loads(os.fsdecode(file.read_bytes()))
-
-
-def to_toml(values: Mapping[str, Value]) -> str:
-    """Return flat TOML: one `name = value` per line."""
-    return "".join(f"{name} = {_toml_value(value)}\n" for name, value in values.items())
-
-
-def _toml_value(value: Value) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, tuple):
-        return f"[{', '.join(map(_toml_value, value))}]"
-    if isinstance(value, str):
-        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    return repr(value)
