@@ -22,7 +22,6 @@ from atoll.monitor.view.spikes import ALERT_S, LossSpikes, SpikeState
 from atoll.monitor.view.states import ObservedState
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import (
-    SKIPPED_CHECKPOINT,
     CheckpointLine,
     LeaseLine,
     NoticeLine,
@@ -264,7 +263,7 @@ def test_a_lost_checkpoint__is_neither_the_last_one_nor_a_remedy() -> None:
     view = fold(with_losses(world, spike_between(20, 40)))
     for checkpoint in world.syncer.snapshot().committed.ancestors():
         assert status(view).checkpoint_age_s is not None
-        view.feed(NoticeLine(view.last_ns, f"{SKIPPED_CHECKPOINT.format(name=checkpoint.name)} (a file is missing)"))
+        view.feed(NoticeLine(view.last_ns, "a file is missing", skipped_checkpoint=checkpoint.name))
     assert status(view).checkpoint_age_s is None
     assert any("no checkpoint from before it is left" in text for text in status(view).warnings)
 

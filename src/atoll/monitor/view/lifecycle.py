@@ -10,7 +10,6 @@ from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.directory.operator_requests import PauseCause
 from atoll.storage.tape.records import (
-    SKIPPED_CHECKPOINT,
     CheckpointKind,
     CheckpointLine,
     NoticeLine,
@@ -92,12 +91,9 @@ class LifecycleView:
 
     def on_notice(self, line: NoticeLine) -> None:
         """Forget a checkpoint that the syncer could not load."""
-        names = list(self.checkpoint_slots)
-        for name in names:
-            if line.text.startswith(SKIPPED_CHECKPOINT.format(name=name)):
-                del self.checkpoint_slots[name]
-                if name == names[-1]:
-                    self.checkpoint = None
+        if line.skipped_checkpoint == next(reversed(self.checkpoint_slots), None):
+            self.checkpoint = None
+        self.checkpoint_slots.pop(line.skipped_checkpoint, None)
 
     def on_phase(self, line: PhaseLine) -> None:
         self._enter(ObservedPhase(line.phase))

@@ -37,8 +37,6 @@ HARM = "harm"
 """Topic of notices about events that have made the model worse."""
 SITE_CHANGES = "changes"
 """Topic of notices that say how a site's batch and optimizer differ from its script."""
-SKIPPED_CHECKPOINT = "checkpoint {name} is skipped"
-"""Beginning of the notice about a checkpoint that could not be loaded."""
 NO_LAST_SLOT = -1
 """The value of `RunState.last` until the run's last slot is known."""
 
@@ -786,6 +784,8 @@ class NoticeLine:
     """The learners whose restart may solve the problem."""
     short_outage_steps: int = 0
     """Steps without merges, if it reports an outage that is too short for an alert."""
+    skipped_checkpoint: str = ""
+    """The name of a checkpoint, if it reports that this one could not be loaded."""
 
 
 @dataclass(frozen=True, slots=True)

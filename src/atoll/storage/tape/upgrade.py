@@ -1,11 +1,12 @@
 """Gives the lines and checkpoints of Atoll 0.10 their plans, as they are read. The store itself stays as it is.
 
 That version spread the plan over run.toml, the settings of each stage, and later changes of the length.
-`old_data.py` converts its positions in the data.
+`old_data.py` converts its positions in the data. Up to 0.11, only the text of a notice named a skipped checkpoint.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cached_property
@@ -21,6 +22,7 @@ from atoll.storage.tape.old_data import NEW_KINDS, OldData
 
 Json = dict[str, Any]
 PLAN_KEY = b'"plan":'
+SKIPPED_CHECKPOINT = re.compile(rb'"text":"checkpoint \S+ is skipped')
 KINDS_WITH_A_PLAN = ("runline", "seedline", "checkpointline", "reopenedline", "stageline")
 OLD_SETTINGS = (
     *Length._fields, "learners", "batch_tokens", "recipe_batch_tokens", "declared_batch_tokens", "declared_tokens",
@@ -38,9 +40,11 @@ def read_config(run: Location) -> RunConfig:
 
 
 def is_old_line(kind: str, line: bytes) -> bool:
-    """Return whether a line of the tape lacks its plan, or has a kind or a setting that is gone."""
+    """Return whether a line of the tape lacks a field, or has a kind or a setting that is gone."""
     if kind in NEW_KINDS:
         return True
+    if kind == "noticeline":
+        return b'"skipped_checkpoint":' not in line and SKIPPED_CHECKPOINT.search(line) is not None
     if kind == "settingsline":
         return b'["batch_tokens",' in line
     if kind == "headline":
@@ -100,6 +104,8 @@ class Upgrade:
                 line["plan"] = self._plan(line["stage"], line["changes"])
             case "reopenedline":
                 self._convert_reopening(line)
+            case "noticeline":
+                _, line["skipped_checkpoint"], *_ = line["text"].split()
             case "settingsline":
                 line["changes"] = [change for change in line["changes"] if change[0] != "batch_tokens"]
         return line

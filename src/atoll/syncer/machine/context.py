@@ -115,10 +115,17 @@ class Context:
         if stream is not None:
             self.act(Send(stream, message))
 
-    def notice(self, text: str, about: str = "", learners: tuple[str, ...] = (), short_outage_steps: int = 0) -> None:
+    def notice(
+        self,
+        text: str,
+        about: str = "",
+        learners: tuple[str, ...] = (),
+        short_outage_steps: int = 0,
+        skipped_checkpoint: str = "",
+    ) -> None:
         """Show a notice to the user and record it on the tape."""
         self.act(Notice(text))
-        self.write(NoticeLine(self.now_ns, text, about, learners, short_outage_steps))
+        self.write(NoticeLine(self.now_ns, text, about, learners, short_outage_steps, skipped_checkpoint))
 
     def report_harm(self, text: str) -> None:
         """Show a notice about an event that has made the model worse. It stays in the status and in the summary."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.storage.tape.records import SKIPPED_CHECKPOINT, Checkpoint
+from atoll.storage.tape.records import Checkpoint
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
@@ -79,7 +79,8 @@ class CheckpointLoader:
                 return  # The first attempt has logged a notice.
             self._checkpoints.unreadable.add(answer.damaged)
         instead = "the one before is used" if self._checkpoints.usable() else "only learners can bring the model back"
-        self._ctx.notice(f"{SKIPPED_CHECKPOINT.format(name=answer.damaged)} ({answer.reason}); {instead}")
+        text = f"checkpoint {answer.damaged} is skipped ({answer.reason}); {instead}"
+        self._ctx.notice(text, skipped_checkpoint=answer.damaged)
 
     def _reset(self) -> None:
         self._turn = None
