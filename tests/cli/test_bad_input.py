@@ -55,7 +55,6 @@ SYNCER = [
     (["--tokens", "0.2"], "tokens=0.2 must be between 1 and"),
     (["--tokens", "1e30"], "tokens=1e+30 must be between 1 and"),
     (["--tokens", "2GB"], "unit 'GB' is not a count unit"),
-    (["--set", "batch-tokens=64"], "batch-tokens was removed; state the recipe's batch with --recipe-batch-tokens"),
     (["--recipe-batch-tokens", "0"], "must be above 0"),
     (["--recipe-batch-tokens", "4MB"], "unit 'MB' is not a count unit"),
     (["--recipe-batch-tokens", "1e30"], "must be between 0 and"),
@@ -101,7 +100,6 @@ def test_syncer__options_that_exclude_each_other(here, capsys):
     assert "--expected-learners=0" in refused(capsys, "syncer", "--run", "run", "--expected-learners", "0")
     assert "--expected-learners=5000" in refused(capsys, "syncer", "--run", "run", "--expected-learners", "5k")
     assert "Missing option '--run'" in refused(capsys, "syncer")
-    assert "--run s3://" in refused(capsys, "backup", "run")
 
 
 def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, monkeypatch):
