@@ -116,10 +116,10 @@ def measure_on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
         run.start("ip", "netns", "exec", site, sys.executable, STAND_IN, 25e6, 0.25, ATOLL_JOIN=ticket, ATOLL_NAME=site)
     for term in range(1, TAKEOVERS + 1):
         standby = run.syncer(term)
-        run.wait(lambda term=term: run.merges(term) >= 70)  # type: ignore[misc]
+        run.wait(lambda term=term: run.merges(term) >= 70)
         run.destroy(term - 1, syncer)
         syncer = standby
-        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
+        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))
     run.wait(lambda: run.merges(TAKEOVERS + 1) >= 48)
     return {"kill_to_merge_s": took_s, **run.losses()}
 
@@ -154,13 +154,13 @@ def measure_in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
         frozen_pid = pid_of(local_folder(run.path), "syncer")
         term = newest_number(run.path)
         os.kill(frozen_pid, signal.SIGSTOP)
-        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
+        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))
         with suppress(ProcessLookupError):  # `atoll chaos` may have killed it.
             os.kill(frozen_pid, signal.SIGCONT)
-        run.wait(lambda term=term: run.merges(term + 1) >= 30)  # type: ignore[misc]
+        run.wait(lambda term=term: run.merges(term + 1) >= 30)
         term = newest_number(run.path)
         standby.kill()
-        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
+        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))
     chaos.wait()
     run.proxy.faults = ()
     run.start(*ATOLL, "stop", URL).wait()

@@ -68,7 +68,7 @@ class MuonAdamW(torch.optim.Optimizer):
         self._link()
 
 
-class OwnMuon(getattr(torch.optim, "Muon", torch.optim.Optimizer)):  # type: ignore[misc]
+class OwnMuon(getattr(torch.optim, "Muon", torch.optim.Optimizer)):
     """torch.optim.Muon for CPUs, and for matrices sharded by FSDP2.
 
     torch iterates in bf16, which many CPUs do not support in hardware: a matrix product then takes 47 times as long as

@@ -15,8 +15,8 @@ VOCABULARY = 257
 OPTIMIZER = optax.adamw(1e-3)
 
 
-class Block(nn.Module):  # type: ignore[misc]
-    @nn.compact  # type: ignore[untyped-decorator]
+class Block(nn.Module):
+    @nn.compact
     def __call__(self, x: Any, _: None) -> tuple[Any, None]:
         x += nn.MultiHeadAttention(4)(nn.LayerNorm()(x), mask=nn.make_causal_mask(x[..., 0]))
         return x + nn.Dense(WIDTH)(nn.gelu(nn.Dense(4 * WIDTH)(nn.LayerNorm()(x)))), None

@@ -96,7 +96,7 @@ class Preferences(Prose):
         self._train = self._pairs(self._corpus.train, 8000)
         self._heldout = self._pairs(self._corpus.heldout, 1000)
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]
+    @torch.no_grad()
     def _pairs(self, text: np.ndarray, count: int) -> Tensor:
         good, _ = data.windows(text, np.random.default_rng(0).integers(0, len(text) - LENGTH - 2, count), LENGTH + 1)
         pairs = torch.stack([good, torch.cat([good[:, :16], good[:, 24:], good[:, 16:24]], 1)], 1)
@@ -113,6 +113,6 @@ class Preferences(Prose):
     def batch(self, row_ids: np.ndarray) -> Batch:
         return self._train[row_ids], torch.zeros(len(row_ids), dtype=torch.int64)
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]
+    @torch.no_grad()
     def loss(self, model: nn.Module) -> float:
         return float(-torch.cat([model(part) for part in self._heldout.split(100)]).log_softmax(1)[:, 0].mean())

@@ -20,7 +20,7 @@ def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
     monkeypatch.setattr(os, "_exit", ended.append)
     loop = SimpleNamespace(call_later=lambda seconds, poll, pid: later.append(pid))
-    watch = ProcessWatch(loop, os.getppid())  # type: ignore[arg-type]
+    watch = ProcessWatch(loop, os.getppid())
     watch.exit_with(os.getppid())
     assert (later, ended) == ([os.getppid()], [])
     watch._parent_pid = 0

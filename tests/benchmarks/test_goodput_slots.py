@@ -87,12 +87,12 @@ class Schedule:
         self.sessions: dict[SessionId, int] = {}
         self._steps: dict[int, int] = {}
         core = self.world.syncer.core
-        self.world.checkers = Unwatched(core)  # type: ignore[assignment]
+        self.world.checkers = Unwatched(core)
         self._core = core
         self._handle = core.handle
         self._try_start = core.finish.try_start
-        core.handle = self._watched  # type: ignore[method-assign]
-        core.finish.try_start = self._looked_at  # type: ignore[method-assign]
+        core.handle = self._watched
+        core.finish.try_start = self._looked_at
         try:
             self.world.run_plan()
         except NoProgress:

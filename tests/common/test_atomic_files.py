@@ -17,7 +17,7 @@ from atoll.storage.directory import run_directory
 from atoll.storage.directory.run_directory import open_rundir, owner_of, remove_run
 
 
-def _begin(where: str, run_id: str, start, out) -> None:  # type: ignore[no-untyped-def]
+def _begin(where: str, run_id: str, start, out) -> None:
     start.wait()
     try:
         open_rundir(Path(where), run_id)

@@ -17,7 +17,7 @@ from tests.support.first_join import first_join
 
 def config(**kw: object) -> RunConfig:
     values: dict[str, object] = {"run_id": "r", "fragments": 8, "interval": 24}
-    return RunConfig(**{**values, **kw})  # type: ignore[arg-type]
+    return RunConfig(**{**values, **kw})
 
 
 @pytest.mark.parametrize(

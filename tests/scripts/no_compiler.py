@@ -3,6 +3,6 @@
 import sys
 from types import SimpleNamespace
 
-sys.modules["torch._dynamo"] = SimpleNamespace(  # type: ignore[assignment]
+sys.modules["torch._dynamo"] = SimpleNamespace(
     disable=lambda function, *options, **more: function, graph_break=lambda: None
 )

@@ -75,11 +75,11 @@ class Coverage:
             counts[ROW, _row(self, state, cause)] += 1
             return original(self, state, cause)
 
-        Table.move = move  # type: ignore[method-assign]
+        Table.move = move
         try:
             yield
         finally:
-            Table.move = original  # type: ignore[method-assign]
+            Table.move = original
 
     def ended(self, world: FaultWorld) -> None:
         """Read from the tape what was refused, and why."""

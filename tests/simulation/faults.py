@@ -105,7 +105,7 @@ class FaultWorld(World):
         )
         self.syncer.standbys = SimStandbys(self, self.syncer, plan.standbys) if plan.standbys else None
         for fault in plan.faults:
-            self.at(fault.at_ns, lambda fault=fault: self._arm(fault))  # type: ignore[misc]
+            self.at(fault.at_ns, lambda fault=fault: self._arm(fault))
         if plan.heal_at_ns:
             self.at(plan.heal_at_ns, self._heal)
 
@@ -170,7 +170,7 @@ class FaultWorld(World):
             states = self.slot_states()
             for fault in [f for f in self._armed if f.when in states]:
                 self._armed.remove(fault)
-                self.clock.call_after(0, lambda fault=fault: self._strike(fault))  # type: ignore[misc]
+                self.clock.call_after(0, lambda fault=fault: self._strike(fault))
 
     def slot_states(self) -> set[str]:
         """States that slots are in now, or that the run is finished."""

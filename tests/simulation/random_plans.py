@@ -384,7 +384,7 @@ def _losses(
             faults.append(replace(first, kind="checkpoint damaged"))
         if chance.random() < 0.3:
             lie = {"learner": chance.choice(learners).name, "factor": chance.choice((1.0, 2.0))}
-            faults.append(replace(first, kind="lies", for_ns=20 * timeout_ns, **lie))  # type: ignore[arg-type]
+            faults.append(replace(first, kind="lies", for_ns=20 * timeout_ns, **lie))
         faults.append(first)
         for _ in range(chance.randint(0, 3)):
             then = _fault(chance, learners, expected_ns, settings)

@@ -283,15 +283,15 @@ def test_rogue__nobody_is_ready_before_version_0_exists() -> None:
 
 def test_checker__an_upload_that_the_session_before_began_is_none_of_the_new_one() -> None:
     """Both count their contributions from 1: seq 4 of the old session was answered when seq 4 of the new one began."""
-    checker = Transfers(SimpleNamespace())  # type: ignore[arg-type]
+    checker = Transfers(SimpleNamespace())
     agent = SimpleNamespace(name="l1")
     for begins_new_session in (True, False):
-        checker.upload_begins(agent, StartUpload(1, 4, 100))  # type: ignore[arg-type]
+        checker.upload_begins(agent, StartUpload(1, 4, 100))
         if begins_new_session:
-            checker.new_session(agent)  # type: ignore[arg-type]
-        checker.upload_ended(agent, UploadEnded(1, 4, UploadResult.UNWANTED, 100, 1))  # type: ignore[arg-type]
+            checker.new_session(agent)
+        checker.upload_ended(agent, UploadEnded(1, 4, UploadResult.UNWANTED, 100, 1))
     with pytest.raises(AssertionError, match="was answered, and begins again"):
-        checker.upload_begins(agent, StartUpload(1, 4, 100))  # type: ignore[arg-type]
+        checker.upload_begins(agent, StartUpload(1, 4, 100))
 
 
 def test_finish__one_that_slept_is_waited_for_while_its_bytes_move_before_it_says_a_word() -> None:

@@ -142,7 +142,7 @@ def test_recovery__a_name_that_is_alive_is_refused_until_its_session_ends() -> N
     original = world.agents["l1"]
     world.at(5 * S, lambda: world.join(LearnerSpec(name="l1")))
     world.at(9 * S, original.die)
-    world.at(9 * S, lambda: original.learner.die())  # type: ignore[union-attr]
+    world.at(9 * S, lambda: original.learner.die())
     world.run()
     sessions = [e for e in ends(world) if e.session.name == "l1"]
     assert len(sessions) == 2
@@ -385,8 +385,8 @@ def test_lock_mode__a_stream_that_comes_back_in_mid_step_does_not_begin_a_wait(m
     thin = equal(2, up_bytes_per_s=NEED / 4, latency_ns=20 * MS)
     for offset in range(0, 4000, 390):
         world = World(seed=27, learners=thin, mode=mode, fragments=fragments, overlap=overlap, steps=96)
-        world.at(4 * S + offset * MS, lambda w=world: w.agents["l1"].cut_control())  # type: ignore[misc]
-        world.at(5 * S + offset * MS, lambda w=world: w.agents["l1"].mend_control())  # type: ignore[misc]
+        world.at(4 * S + offset * MS, lambda w=world: w.agents["l1"].cut_control())
+        world.at(5 * S + offset * MS, lambda w=world: w.agents["l1"].mend_control())
         world.run()
 
 
@@ -406,8 +406,8 @@ def test_link__a_short_cut_of_the_control_stream_costs_no_session(apply: str, ev
         world = World(seed=28, learners=learners, apply=apply, steps=60)
         for k in factors:
             agent = world.agents[f"x{k}"]
-            world.at((2000 + offset) * MS, lambda a=agent: a.cut_control())  # type: ignore[misc]
-            world.at((2050 + offset) * MS, lambda a=agent: a.mend_control())  # type: ignore[misc]
+            world.at((2000 + offset) * MS, lambda a=agent: a.cut_control())
+            world.at((2050 + offset) * MS, lambda a=agent: a.mend_control())
         world.run()
         assert {e.reason.code for e in ends(world)} == {ReasonCode.FINISHED}
 
@@ -417,8 +417,8 @@ def test_streaming__updates_that_are_held_back_leave_a_place_for_the_one_that_is
     """overlap = 7 slots: as many updates may be held back at once; with 4 places the awaited one never came."""
     far = {"jitter": 0.5, "latency_ns": 300 * MS, "up_bytes_per_s": 500_000}
     learners = [
-        LearnerSpec(name="l0", **far),  # type: ignore[arg-type]
-        LearnerSpec(name="l1", step_ns=300 * MS, down_bytes_per_s=2e6, **far),  # type: ignore[arg-type]
+        LearnerSpec(name="l0", **far),
+        LearnerSpec(name="l1", step_ns=300 * MS, down_bytes_per_s=2e6, **far),
         LearnerSpec(name="l2", step_ns=300 * MS, jitter=0.5),
     ]
     world = World(seed=162, learners=learners, mode="streaming", apply="overwrite", overlap=7, interval=8, steps=60)
@@ -438,8 +438,8 @@ def test_link__a_cut_near_the_end_is_no_reason_to_give_up() -> None:
     world = World(seed=31, learners=equal(2), steps=60)
     for name in ("l0", "l1"):
         agent = world.agents[name]
-        world.at(5000 * MS, lambda a=agent: a.cut_control())  # type: ignore[misc]
-        world.at(7000 * MS, lambda a=agent: a.mend_control())  # type: ignore[misc]
+        world.at(5000 * MS, lambda a=agent: a.cut_control())
+        world.at(7000 * MS, lambda a=agent: a.mend_control())
     world.run()
     assert {e.reason.code for e in ends(world)} == {ReasonCode.FINISHED}
     assert yield_of(world) == 1.0

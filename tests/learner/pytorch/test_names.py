@@ -61,7 +61,7 @@ def test_names__of_a_wrapped_model_are_those_of_the_plain_one(wrap) -> None:
 def test_names__of_a_compiled_part_too__and_a_user_s_own_module_keeps_its_name() -> None:
     net = Net()
     part = Net()
-    part.body[0] = torch.compile(part.body[0], backend="eager")  # type: ignore[assignment]
+    part.body[0] = torch.compile(part.body[0], backend="eager")
     assert kinds(part) == kinds(net)
     own = nn.ModuleDict({"module": nn.Linear(2, 2)})
     assert set(kinds(own)) == {"module.weight", "module.bias"}

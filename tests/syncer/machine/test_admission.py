@@ -139,7 +139,7 @@ def test_after_a_reconnect__one_that_was_let_in_meanwhile_is_told_again() -> Non
     for slot in (1, 2):
         for name in ("l0", "l1"):
             message = bench.announce(name, slot, slot, steps=2)
-    bench.core._incoming._outcomes.settle(bench.core.roster.by_name("l0").open[1], Reason(ReasonCode.RUN_ENDING))  # type: ignore[union-attr]
+    bench.core._incoming._outcomes.settle(bench.core.roster.by_name("l0").open[1], Reason(ReasonCode.RUN_ENDING))
     bench.beat("l0", 2)
     assert bench.sent_to("l1", Admitted) == [Admitted(2, 2, 1)]
     bench.receive_from("l1", message)
@@ -150,7 +150,7 @@ def test_a_slot_that_waited_longer_than_a_step__is_said_with_the_remedy() -> Non
     bench = bench_of(2, 3)
     two_slots(bench)
     commit(bench, 1)
-    bench.arrive("l1", bench.core.roster.by_name("l1").open[2].announce)  # type: ignore[union-attr]
+    bench.arrive("l1", bench.core.roster.by_name("l1").open[2].announce)
     commit(bench, 2)
     slots = {line.slot: line.held_ns for line in bench.written(SlotLine)}
     assert slots[1] == 0

@@ -132,7 +132,7 @@ def test_restart__counters_that_came_with_a_merge_are_known() -> None:
     restarted(bench)
     back(bench, "a")
     bench.receive_from("a", Report(bench.counters(5)))
-    assert bench.core.roster.by_name("a").account.received.steps == 5  # type: ignore[union-attr]
+    assert bench.core.roster.by_name("a").account.received.steps == 5
 
 
 @pytest.mark.slow

@@ -67,8 +67,8 @@ def wait(bench: Bench, seconds: int) -> None:
     """Time in which only `b` trains."""
     for _ in range(seconds):
         bench.pass_ns(S)
-        bench.steps_of_b = getattr(bench, "steps_of_b", 0) + 1  # type: ignore[attr-defined]
-        bench.beat("b", bench.steps_of_b)  # type: ignore[attr-defined]
+        bench.steps_of_b = getattr(bench, "steps_of_b", 0) + 1
+        bench.beat("b", bench.steps_of_b)
 
 
 def take_all(bench: Bench, name: str, first: int, until: int = ROWS) -> int:

@@ -78,7 +78,7 @@ def test_complete__is_what_every_shard_has() -> None:
     assert state_of(bench, "a", message) == "announced"
     part(bench, "a", message, 0)
     assert state_of(bench, "a", message) == "complete"
-    [found] = bench.core.roster.by_name("a").open.values()  # type: ignore[union-attr]
+    [found] = bench.core.roster.by_name("a").open.values()
     assert (found.hash, found.norm) == ("1:h0+h1", 5.0), "in the order of shards"
 
 

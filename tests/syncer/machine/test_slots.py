@@ -70,7 +70,7 @@ def test_slot__commits_of_one_fragment_happen_in_slot_order() -> None:
             merges = [a for a in bench.actions if isinstance(a, Merge)]
             assert [m.slot for m in merges] == [1]
             bench.feed(MergeDone(1, True, "u", 20, 1.0))
-            bench.core.roster.by_name("a").open.clear()  # type: ignore[union-attr]
+            bench.core.roster.by_name("a").open.clear()
     assert [m.slot for m in (a for a in bench.actions if isinstance(a, Merge))] == [1]
 
 
@@ -129,7 +129,7 @@ def test_liveness__bulk_progress_counts_as_session_and_a_hang_is_idle_not_away()
     states = [m.state for m in bench.written(MemberLine)]
     assert states == ["ready", "idle"]
     bench.beat("a", 5)
-    assert bench.core.roster.by_name("a").ready  # type: ignore[union-attr]
+    assert bench.core.roster.by_name("a").ready
 
 
 def test_liveness__a_short_pause_of_fast_steps_is_no_hang() -> None:
@@ -186,7 +186,7 @@ def test_step_average__a_tiny_first_sample_does_not_hold_it_down() -> None:
             bench.beat("a", step - 1)
         bench.report("a", step)
     assert [m.state for m in bench.written(MemberLine)] == ["ready"]
-    assert bench.core.roster.by_name("a").pace.step_ns.get() > 1 * S  # type: ignore[union-attr]
+    assert bench.core.roster.by_name("a").pace.step_ns.get() > 1 * S
 
 
 def test_liveness__one_that_was_silent_on_an_open_stream_is_told_what_it_missed() -> None:
@@ -197,7 +197,7 @@ def test_liveness__one_that_was_silent_on_an_open_stream_is_told_what_it_missed(
     for _ in range(12):
         bench.now_ns += S // 2
         bench.beat("b", 0)
-    assert bench.core.roster.by_name("a").state == "away"  # type: ignore[union-attr]
+    assert bench.core.roster.by_name("a").state == "away"
     bench.report("b", 1)
     assert bench.sent_to("a", FinalRound) == []
     bench.beat("a", 0)

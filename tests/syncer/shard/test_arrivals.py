@@ -141,7 +141,7 @@ def test_a_call_that_is_cancelled_while_its_bytes_are_copied__changes_none_of_th
         free.set()
         await asyncio.wait({first, second})
         assert await arrival.check(pool)
-        assert bytes(arrival.payload.data) == DATA  # type: ignore[union-attr]
+        assert bytes(arrival.payload.data) == DATA
         pool.close()
 
     asyncio.run(run())

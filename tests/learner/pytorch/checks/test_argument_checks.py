@@ -132,9 +132,9 @@ def test_model__in_inference_mode__is_refused() -> None:
 @pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
 def test_model__that_is_none_or_not_ready() -> None:
     integers = nn.Linear(2, 2)
-    integers.half_done = nn.Parameter(torch.ones(2, dtype=torch.complex64))  # type: ignore[assignment]
+    integers.half_done = nn.Parameter(torch.ones(2, dtype=torch.complex64))
     empty = nn.Module()
-    empty.weight = nn.Parameter(torch.ones(0, 3))  # type: ignore[assignment]
+    empty.weight = nn.Parameter(torch.ones(0, 3))
     for model, words in (
         (SGD, "takes .model, optimizer."),
         (nn.Linear, "call it"),
@@ -199,10 +199,10 @@ def test_optimizer__wrapped_and_listed_ones_are_taken() -> None:
 def test_names_and_addresses__of_any_type() -> None:
     for name in ("", "a b", "ä", None, 3):
         with pytest.raises(ConfigError, match="name="):
-            check_name(name)  # type: ignore[arg-type]
+            check_name(name)
     for wait in (-1, float("nan"), "60"):
         with pytest.raises(ConfigError, match="timeout_s"):
-            check_waits(timeout_s=wait)  # type: ignore[arg-type]
+            check_waits(timeout_s=wait)
 
 
 def test_spawned_worker__that_imports_the_script__is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -237,7 +237,7 @@ def test_agent__ignores_what_is_sent_to_the_whole_group() -> None:
 def test_join_options__a_value_of_any_type__works_or_is_a_config_error(field: str, value: object) -> None:
     default = getattr(JoinOptions(), field)
     with suppress(ConfigError):
-        JoinOptions(**{field: value}).check()  # type: ignore[arg-type]
+        JoinOptions(**{field: value}).check()
         assert default is None or isinstance(value, type(default) | int), "it was accepted"
 
 
