@@ -43,7 +43,7 @@ else:
 
 
 def result(loss: float, tokens: int = 1000, **norms: float) -> Result:
-    return Result(loss, tokens, NO_PLAN, (), (), 1.25, norms)
+    return Result(loss, tokens, NO_PLAN, "catch-up", (), (), 1.25, norms)
 
 
 def report(*pairs: Pair) -> str:

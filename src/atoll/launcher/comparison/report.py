@@ -22,6 +22,7 @@ class Result(NamedTuple):
     loss: float
     tokens: int
     plan: Plan
+    merge: str
     site_changes: tuple[str, ...]
     problems: tuple[str, ...]
     delay_steps: float | None
@@ -50,6 +51,7 @@ def report_of(pairs: Sequence[Pair], sites: int, machine: Mapping[str, str], *, 
         *(("caution", text) for text in _cautions(pairs)),
         ("delay", _describe_delay(pairs)),
         ("plan", describe_plan(first.plan, 1.0)),
+        ("merge", first.merge),
         *(("sites", text) for text in first.site_changes),
     ]
     sections = (_rows(facts), _loss_table(pairs, sites), _norm_table(pairs), _rows(list(machine.items())))

@@ -95,6 +95,7 @@ def measure(side: Side, run: Path, evaluation: Sequence[str] | None) -> Result:
         loss=loss,
         tokens=round(summary["tokens"]["merged"]),
         plan=view.plan,
+        merge="" if view.config is None else view.config.merge,
         site_changes=tuple(view.site_changes),
         problems=tuple(problem["text"] for problem in summary["problems"]),
         delay_steps=_mean_delay_steps(run),

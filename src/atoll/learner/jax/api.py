@@ -68,7 +68,7 @@ class Learner(BaseLearner):
         """Refuse pretraining without `decay=`. Other runs rarely have enough decay to be spoiled, and get a note."""
         remedy = "pass decay=learning_rate * weight_decay to learner.step, or decay=0 if the optimizer has none"
         if self.plan.purpose is Purpose.PRETRAINING:
-            raise ConfigError(f"pretraining would multiply a weight decay that Atoll does not know; {remedy}")
+            raise ConfigError(f"pretraining would amplify a weight decay that Atoll does not know; {remedy}")
         if not self.steps and self.settings.merge == "orthogonalize":
             note(f"merges would amplify a weight decay that Atoll does not know; {remedy}")
 

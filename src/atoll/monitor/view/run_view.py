@@ -181,13 +181,14 @@ class RunView:
 
     @property
     def exchange(self) -> str:
-        """The current precision and interval with their reasons, such as `4-bit downloads (...), interval 24`."""
+        """The current precision and interval with their reasons, and the merge rule."""
         if self.config is None:
             return ""
         line = self.traffic if self.traffic is not None else TrafficLine(0, 0, self.config.update_bits[0])
         downloads = f"downloads in {self.config.payload}" if line.bits == PLAIN else f"{line.bits}-bit downloads"
         interval = f"interval {line.stretch * self.config.interval}"
-        return f"{_with_reason(downloads, line.bits_reason)}, {_with_reason(interval, line.stretch_reason)}"
+        limits = f"{_with_reason(downloads, line.bits_reason)}, {_with_reason(interval, line.stretch_reason)}"
+        return f"{limits}, merge={self.config.merge}"
 
     @property
     def is_unstarted_fork(self) -> bool:
