@@ -179,6 +179,7 @@ SETTING_NAMES = (
     "grace_factor",
     "band_rows",
     "spectral_power",
+    "keeps_adam_rate",
     "update_ratio_gate",
     "keep_recipe",
     "purpose",

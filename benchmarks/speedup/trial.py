@@ -215,7 +215,9 @@ class TraineeBody(ModelBody):
         if not steps and not self._world.config.keep_recipe:
             self._progress_at_join = core.progress
         batch = self._fault.batch(*self._reader.draw(tokens // self._row_tokens))
-        translation = Translation(core.run_progress.batch_ratio)
+        translation = Translation(
+            core.run_progress.batch_ratio, keeps_adam_rate=bool(self._world.config.keeps_adam_rate)
+        )
         warmup = warmup_factor(steps, self._progress_at_join)
         self._hyperparameters.follow(core.run_progress.lr_factor * translation.lr_factor, warmup, translation)
         self.trainee.train(core.progress, batch)

@@ -77,6 +77,7 @@ def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) ->
 @pytest.mark.parametrize(("tokens", "has_muon", "power"), [(8000, True, 0), (8000, False, 1), (0, True, 1)])
 def test_a_translated_recipe_with_muon__is_not_orthogonalized_again(tokens: int, has_muon: bool, power: int) -> None:
     config, _, _ = first_join(Length(steps=9), Recipe(has_muon=has_muon), recipe_batch_tokens=tokens)
+    assert config.keeps_adam_rate == (not power)
     assert config.spectral_power == power
 
 

@@ -60,10 +60,11 @@ class HyperparameterPolicy:
     def adjustment(self) -> Adjustment:
         """Return the changes for the next step."""
         status = self._status()
+        keeps_adam_rate = bool(self._settings.keeps_adam_rate) and status.batch_ratio != 1
         return Adjustment(
             warmup=self._warmup(status),
             short_run_factor=status.lr_factor if self._raises_lr else 1.0,
-            translation=Translation(status.batch_ratio, status.lr_scale),
+            translation=Translation(status.batch_ratio, status.lr_scale, keeps_adam_rate),
         )
 
     def _warmup(self, status: BoundaryStatus) -> float:

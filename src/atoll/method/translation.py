@@ -6,7 +6,8 @@
     Muon's momentum  at most 0.8     from k = 1.5 on
 
 A smaller batch has noisier gradients, and the outer step lengthens each update, so the recipe's own learning rate is
-too high. The limit for Muon was found by trial. benchmarks/trials.md has the trials.
+too high. With Muon, the merge does not orthogonalize, so Adam's groups lack that gain, and keep their own rate and
+decay. The limit for Muon was found by trial. benchmarks/trials.md has the trials.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ class Translation(NamedTuple):
     """k: the recipe's batch, divided by the learner's."""
     lr_scale: float = 1.0
     """An operator's factor on the learning rate, from `atoll set` or `atoll rollback`."""
+    keeps_adam_rate: bool = False
+    """Whether `lr_factor` and `decay_factor` are only for Muon's groups."""
 
     @property
     def lr_factor(self) -> float:
@@ -51,15 +54,16 @@ class Translation(NamedTuple):
 
     def describe(self, *, has_muon: bool, has_adam: bool, scales_decay: bool) -> str:
         """Return the changes that apply to an optimizer with these traits, as a clause for the console."""
-        if self == UNTRANSLATED:
+        if (self.batch_ratio, self.lr_scale) == (1, 1):
             return "Atoll leaves the optimizer unchanged"
         if self.batch_ratio == 1:
             return f"Atoll multiplies the learning rate by {self.lr_scale:g} (lr-scale)"
-        text = f"Atoll multiplies the learning rate by {self.lr_factor:.2g}"
+        rate = "Muon's learning rate" if self.keeps_adam_rate else "the learning rate"
+        text = f"Atoll multiplies {rate} by {self.lr_factor:.2g}"
         if self.lr_scale != 1:
             text += f" (including lr-scale={self.lr_scale:g})"
         if scales_decay:
-            text += f" and the decoupled weight decay by {self.decay_factor:.2g}"
+            text += f" and {'its' if self.keeps_adam_rate else 'the'} decoupled weight decay by {self.decay_factor:.2g}"
         if has_adam:
             text += f", and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}"
         if has_muon and self.batch_ratio >= SIMILAR_FACTOR:

@@ -276,6 +276,8 @@ class RunConfig(Method):
     """Switch (0 or 1) to orthogonalize a band less if it barely moves its weights. That suits fine-tuning."""
     spectral_power: float = 1.0
     """Strength p of orthogonalization: weak directions grow up to 50 ** p times against strong ones. 0 turns it off."""
+    keeps_adam_rate: int = 0
+    """Switch (0 or 1) to translate the learning rate only for Muon, and not for the groups that Adam trains."""
     exclusion: int = 1
     """Switch (0 or 1) to stop merging a learner that keeps disagreeing with the others, instead of only warning."""
     stretch_max: int = 1
@@ -348,6 +350,7 @@ class RunConfig(Method):
         check_between("band_rows", self.band_rows, 2, BAND_ROWS[-1])
         check_between("update_ratio_gate", self.update_ratio_gate, 0, 1)
         check_between("saves_traffic", self.saves_traffic, 0, 1)
+        check_between("keeps_adam_rate", self.keeps_adam_rate, 0, 1)
         check_between("adopt", self.adopt, 0, 1)
         check_between("keeps_range_order", self.keeps_range_order, 0, 1)
         check_between("keep_recipe", self.keep_recipe, 0, 1)

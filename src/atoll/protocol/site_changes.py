@@ -62,7 +62,7 @@ def site_changes(config: RunConfig, plan: Plan, own: OwnBatch, sites: int) -> Si
     """Return the changes for a site with this batch, in a run with this many sites."""
     if plan.batch_tokens:
         batch_ratio = batch_ratio_of(plan.batch_tokens, own.tokens or plan.batch_tokens / sites)
-        return SiteChanges(Translation(batch_ratio, config.lr_scale))
+        return SiteChanges(Translation(batch_ratio, config.lr_scale, bool(config.keeps_adam_rate)))
     translation = Translation(lr_scale=config.lr_scale)
     if not divides_epochs(config, plan) or own.is_private or not own.steps_per_epoch:
         return SiteChanges(translation)

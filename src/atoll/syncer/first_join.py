@@ -102,6 +102,7 @@ def _defaults_for(plan: Plan, hello: Hello, settings: Settings) -> dict[str, Any
         # Muon orthogonalizes every step already, and doing so again raises the loss (benchmarks/trials.md).
         if recipe.has_muon:
             defaults["spectral_power"] = 0.0
+            defaults["keeps_adam_rate"] = 1
     elif settings.get("mode", "decoupled") == "decoupled" and _should_catch_up(hello, settings):
         defaults["merge"] = "catch-up"
     if recipe.tiny_steps and not settings.get("bits"):

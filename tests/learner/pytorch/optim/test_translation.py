@@ -78,6 +78,17 @@ def test_muon__steps_as_if_translated_by_hand() -> None:
     assert optimizer.param_groups[0]["momentum"] == 0.95
 
 
+@pytest.mark.parametrize("rate_of", [float, torch.tensor])
+def test_adam_beside_muon__keeps_its_rate_and_decay(rate_of) -> None:
+    adamw = torch.optim.AdamW([weight()], **RECIPE | {"lr": rate_of(0.01)})
+    muon = torch.optim.Muon([weight()], 0.01, weight_decay=0.1, momentum=0.95)
+    translation = Translation(8, lr_scale=0.5, keeps_adam_rate=True)
+    Hyperparameters([adamw, muon]).follow(translation.lr_factor, translation=translation)
+    adamw_by_hand = torch.optim.AdamW([weight()], **BY_HAND | {"lr": rate_of(0.005), "weight_decay": 0.1})
+    assert torch.equal(trained(adamw), trained(adamw_by_hand))
+    assert torch.equal(trained(muon), trained(torch.optim.Muon([weight()], 0.0025, weight_decay=0.2, momentum=0.8)))
+
+
 def test_a_checkpoint__is_not_translated_twice() -> None:
     first = translated(torch.optim.AdamW([weight()], **RECIPE))
     second = translated(torch.optim.AdamW([trained(first, range(3)).clone().requires_grad_()]))

@@ -133,17 +133,25 @@ class _Change(NamedTuple):
     translation: Translation
 
     def inverse(self) -> _Change:
-        return _Change(1 / self.lr_factor, Translation(1 / self.translation.batch_ratio))
+        return _Change(1 / self.lr_factor, self.translation._replace(batch_ratio=1 / self.translation.batch_ratio))
+
+    def keeps_rate(self, optimizer: Any, group: Group) -> bool:
+        """Return whether the translation leaves this group's learning rate and decay alone."""
+        return self.translation.keeps_adam_rate and not _is_muon(optimizer, group)
+
+    def lr_factor_of(self, optimizer: Any, group: Group) -> float:
+        """Return the factor on a group's learning rate. The decay's factor is the inverse of the translation's."""
+        return self.lr_factor * self.translation.decay_factor if self.keeps_rate(optimizer, group) else self.lr_factor
 
     def values(self, optimizer: Any, group: Group) -> Group:
         """Return the changed hyperparameters of a parameter group."""
         translation = self.translation
         values = {}
         if _is_number(group.get("lr")):
-            values["lr"] = group["lr"] * self.lr_factor
+            values["lr"] = group["lr"] * self.lr_factor_of(optimizer, group)
         if translation.batch_ratio == 1:
             return values
-        if _scales_decay(optimizer, group):
+        if _scales_decay(optimizer, group) and not self.keeps_rate(optimizer, group):
             values["weight_decay"] = group["weight_decay"] * translation.decay_factor
         if _is_adam(optimizer, group):
             values["betas"] = group["betas"][0], translation.beta2(group["betas"][1])
@@ -280,8 +288,12 @@ class Hyperparameters:
         change = _Change(self.lr_factor, self._translation)
         self._changed = [_ChangedGroup(optimizer, group, change) for optimizer, group in groups.values()]
         # All groups share one tensor, unless they have rates of their own.
-        rates = {id(group["lr"]): group["lr"] for _, group in groups.values() if isinstance(group["lr"], Tensor)}
-        self._changed += [_ScaledRate(rate, change.lr_factor) for rate in rates.values()]
+        rates = {
+            id(group["lr"]): (group["lr"], change.lr_factor_of(optimizer, group))
+            for optimizer, group in groups.values()
+            if isinstance(group["lr"], Tensor)
+        }
+        self._changed += [_ScaledRate(rate, factor) for rate, factor in rates.values()]
 
     def _restore(self, *_: object) -> None:
         while self._changed:
