@@ -65,7 +65,7 @@ ROWS = {
     "muon": Row("8 sites, Muon", recipe="llama-muon"),
     "muon-2": Row("2 sites, Muon", "2", recipe="llama-muon"),
 }
-OVERVIEW = ("far-2", "far-8", "unequal", "kills")
+OVERVIEW = ("far-2", "far-8")
 """The rows of the README."""
 YARDSTICK = {"pretrain": "GPT", "llama": "Llama", "nano": "Nano", "tied": "Tied", "experts": "Experts"}
 """Five different recipes. We choose rules on the first three, and judge them on the others."""
@@ -217,12 +217,14 @@ def yardstick(options: Options, results: Results) -> Iterator[str]:
 
 
 def overview(results: Results) -> Iterator[str]:
-    """Yield the README's table in Markdown. The baseline has the speed of all sites, if none is slow."""
-    yield _header(["Sites", "Faster than one site", "Higher held-out loss"])
+    """Yield the README's table in Markdown. The baseline has the speed of all sites."""
+    yield _header(["Sites", "Faster than one site", "Held-out loss of five recipes"])
     for row in map(ROWS.__getitem__, OVERVIEW):
         seeds = measured_seeds(row, Options(), results)
         speedup = fmean(row.sites * seed.baseline.time / seed.atoll.time for seed in seeds)
-        yield _markdown([row.title, f"{speedup:.1f} times", spread([seed.gap for seed in seeds], "+.1%")])
+        recipes = [other for recipe in YARDSTICK for other in yardstick_rows(recipe) if other.fleet == row.fleet]
+        gaps = [fmean(gaps_of(recipe, Options(), results)) for recipe in recipes]
+        yield _markdown([row.title, f"{speedup:.1f} times", f"{min(gaps):+.1%} to {max(gaps):+.1%}"])
 
 
 def main(options: Options) -> int:
