@@ -162,7 +162,7 @@ class Merging:
 
     def _shortfall(self, slot: Slot) -> float:
         """Return the shortfall of the fastest learner, whose step the merge's scale already keeps."""
-        timed = [member for member in slot.ready if member.tokens_per_ns]
+        timed = [ready for ready in slot.ready if ready.tokens_per_ns]
         if not timed or self._ctx.fleet.private:  # With private data, each site makes all steps of its own recipe.
             return 1.0
         fastest = max(timed, key=lambda member: member.tokens_per_ns)
