@@ -33,7 +33,9 @@ def trained(folder: Path) -> list[str]:
 def train_a_while(start_atoll, folder: Path):
     """Start or continue the run, and return its process once it has trained on some more samples."""
     target = len(trained(folder)) + SESSION_SAMPLES
-    process = start_atoll("run", "--run", "run", "--steps", "100000", *FAST, *TWO_RANKS, TRAIN)
+    process = start_atoll(
+        "run", "--listen", "127.0.0.1:0", "--run", "run", "--steps", "100000", *FAST, *TWO_RANKS, TRAIN
+    )
     wait_for(lambda: len(trained(folder)) >= target, "more samples", of=process)
     return process
 
