@@ -140,7 +140,7 @@ class _Change(NamedTuple):
         return self.translation.keeps_adam_rate and not _is_muon(optimizer, group)
 
     def lr_factor_of(self, optimizer: Any, group: Group) -> float:
-        """Return the factor on a group's learning rate. The decay's factor is the inverse of the translation's."""
+        """Return the factor on a group's learning rate. `decay_factor` is k^(1/3), which undoes the lower rate."""
         return self.lr_factor * self.translation.decay_factor if self.keeps_rate(optimizer, group) else self.lr_factor
 
     def values(self, optimizer: Any, group: Group) -> Group:
