@@ -141,6 +141,17 @@ LATE_AND_KILLED = (
     [Setup(), Setup(ticks_per_step=3)],
     [Event(0.4, Change.JOIN, Setup()), Event(0.8, Change.KILL, Setup())],
 )
+TWO_RANKS = Setup(ranks=2)
+SLOW = Setup(ranks=2, ticks_per_step=3)
+SECOND_PASS_BETWEEN_WINDOWS = (
+    [TWO_RANKS._replace(restores=True), TWO_RANKS._replace(restores=True), TWO_RANKS],
+    [
+        Event(0.2, Change.STAGE, TWO_RANKS),
+        Event(0.4, Change.JOIN, TWO_RANKS),
+        Event(0.8, Change.STOP, SLOW),
+        Event(0.8, Change.STAGE, SLOW),
+    ],
+)
 
 
 @settings(
@@ -156,6 +167,7 @@ LATE_AND_KILLED = (
 @example(recipe=Recipe(holds_out_every=50, is_indexable=True), story=LATE_AND_KILLED)
 @example(recipe=Recipe(filters=True, is_indexable=True), story=LATE_AND_KILLED)
 @example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS), story=LATE_AND_KILLED)
+@example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS, holds_out_every=1000), story=SECOND_PASS_BETWEEN_WINDOWS)
 @example(recipe=Recipe(State.NEXT_SHARD, Shuffle.BY_COUNTER, keeps_workers=True), story=LATE_AND_KILLED)
 def test_any_stream__trains_on_the_samples_of_the_plain_script__or_is_refused(recipe, story, clock) -> None:
     check_against_plain_script(recipe, story, clock)

@@ -7,7 +7,6 @@ the first before any training, and later ones ever more rarely.
 
 import itertools
 import logging
-import math
 import time
 import zlib
 from collections.abc import Iterator
@@ -64,11 +63,11 @@ def check_ranks_differ(window: Window, leases: Leases) -> None:
         )
 
 
-def is_compared(window_number: int, pass_length: int) -> bool:
-    """Return whether this is one of the windows 1, 2, 3, 4, 6, 8, 12, 16, 24, ..., or the first of the second pass."""
+def begins_window(batch_number: int) -> bool:
+    """Return whether this batch is the first of one of the windows 1, 2, 3, 4, 6, 8, 12, 16, 24, ..."""
+    window_number, offset = divmod(batch_number, WINDOW_BATCHES)
     lowest_bit = window_number & -window_number
-    begins_second_pass = window_number == math.ceil(pass_length / WINDOW_BATCHES)
-    return window_number > 0 and (window_number // lowest_bit in (1, 3) or begins_second_pass)
+    return offset == 0 and window_number > 0 and window_number // lowest_bit in (1, 3)
 
 
 class NumberedStream:
@@ -126,15 +125,20 @@ class NumberedStream:
         batch = next(self._stream.batches, END)
         if batch is END:
             raise no_batches(self.loader)
-        window_number, offset = divmod(self._next_number, WINDOW_BATCHES)
+        number = self._next_number
         self._next_number += 1
-        compares = self._dataset.is_strict and self._leases.setup.rank == 0
-        if self._window or (compares and offset == 0 and is_compared(window_number, self.length)):
+        if self._dataset.is_strict and self._leases.setup.rank == 0:
+            self._add_to_window(number, batch, feed)
+        return batch
+
+    def _add_to_window(self, number: int, batch: Any, feed: RowFeed) -> None:
+        if self.length and number == self.length:  # Streams often begin to differ with their second pass.
+            self._window = [fields_of(batch)]
+        elif self._window or begins_window(number):
             self._window.append(fields_of(batch))
         if len(self._window) == WINDOW_BATCHES:
-            feed.report_window(window_number * WINDOW_BATCHES, window_fingerprint(self._window))
+            feed.report_window(number + 1 - WINDOW_BATCHES, window_fingerprint(self._window))
             self._window = []
-        return batch
 
     def _skip_to(self, number: int, feed: RowFeed) -> None:
         """Discard the batches of other learners, and say how long that takes if it is long."""
