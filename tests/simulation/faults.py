@@ -25,7 +25,7 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.site_link.agent_messages import AnchorOffered
 from atoll.storage.tape.records import SlotLine
 from atoll.syncer.machine.events import CommitDone, PauseRequested, SettingsRequested, StopRequested, SyncerEvent
-from atoll.tensors.kernels_numpy import SKETCH_VALUES
+from atoll.tensors.sketches import SKETCH_VALUES
 from simulator.agent import SimAgent
 from simulator.learner import SimLearner
 from simulator.links import Bulk, Line, Rate
@@ -114,7 +114,7 @@ class FaultWorld(World):
         while not self.syncer.over:
             if self._is_beyond_help():
                 return
-            if self.clock.now_ns > self.plan.limit_ns or not self.clock.run_next():
+            if self.clock.now_ns > self._healing.stride_max * self.plan.limit_ns or not self.clock.run_next():
                 raise NoProgress(self.why_pending())
             self._healing.check()
         if self.syncer.alive:  # otherwise it died while it recorded the run's end

@@ -49,6 +49,7 @@ def test_small_learner_that_outlives_the_large_one__merges_once_per_round_of_the
     learners = (small, replace(large, tokens=250 * small.tokens))
     faults = (Fault(kind="crash", at_ns=3 * S, learner=large.name),)
     settings = {"steps": 24, "fragments": 2, "interval": 8, "liveness_timeout_ns": S, "learners": 2}
-    world = FaultWorld(Plan(seed=1, settings=settings, learners=learners, faults=faults, heal_at_ns=4 * S))
+    plan = Plan(seed=1, settings=settings, learners=learners, faults=faults, heal_at_ns=4 * S, limit_ns=600 * S)
+    world = FaultWorld(plan)
     world.run_plan()
     assert any("its steps count for little" in text for text in world.syncer.notices)

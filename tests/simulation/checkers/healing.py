@@ -33,8 +33,11 @@ class Healing:
         self.spoiled_ns = 0
         """Time of the newest faulty contribution. Plans inject these to the end, and they must not be merged."""
         self._has_lost_values = False
+        self.stride_max = 1
+        """The factor by which small learners have slowed the run at worst."""
 
     def merged(self) -> None:
+        self.stride_max = max(self.stride_max, self._stride())
         self._has_lost_values = False
         self._merged_ns = self._world.clock.now_ns
 
@@ -49,6 +52,11 @@ class Healing:
             f"nothing was merged for {waited_ns / S:.0f} s after the last fault (R51): {world.why_pending()}"
         )
 
+    def _stride(self) -> int:
+        """Once the learners with the run's batch have ended, a step of the run takes many steps of the others (R32)."""
+        ready = [member for member in self._world.syncer.core.roster if member.state == MemberState.READY]
+        return min((member.position.stride for member in ready), default=1)
+
     def _limit_ns(self) -> float:
         world = self._world
         config = world.config
@@ -56,10 +64,7 @@ class Healing:
         rates = [rate for link in links for rate in (link.up_bytes_per_s, link.down_bytes_per_s) if rate]
         transfer_ns = sum(world.fragment_bytes) / min(rates) * S if rates else 0
         step_ns = max(spec.step_ns for spec in world.plan.learners)
-        # Once the learners with the run's batch have ended, a step of the run takes many steps of the others (R32).
-        ready = [member for member in world.syncer.core.roster if member.state == MemberState.READY]
-        stride = min((member.position.stride for member in ready), default=1)
-        round_ns = world.syncer.core.traffic.stretch * config.interval * stride * step_ns
+        round_ns = world.syncer.core.traffic.stretch * config.interval * self._stride() * step_ns
         first_save_ns = SAVE_MERGES * world.plan.merge_ns * max(world.merge_spread)  # Nobody trains before it ends.
         start_ns = config.start_wait_ns + first_save_ns if not self._merged_ns else 0
         timeouts = TIMEOUTS + ALL_LOST_TIMEOUTS if self._has_lost_values else TIMEOUTS
