@@ -31,7 +31,7 @@ from atoll.storage.checkpoints.files import Tensors
 from atoll.syncer.machine.events import Input, Merge
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
-from atoll.tensors import kernels, kernels_numpy
+from atoll.tensors import bf16
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 
@@ -75,9 +75,9 @@ class Bench:
     def payload(self, seed: int) -> np.ndarray:
         """Return a random contribution in bf16."""
         rng = np.random.default_rng(seed)
-        return kernels_numpy.to_payload(
-            rng.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)
-        ).view(np.uint8)
+        return bf16.to_payload(rng.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)).view(
+            np.uint8
+        )
 
     def check(self, payloads: list[np.ndarray]) -> list[Sent]:
         """Inspect the contributions, as the syncer does when they arrive."""
@@ -112,7 +112,6 @@ def main() -> None:
         parser.error("--width must be at least 8, and --learners, --threads and --repeat at least 1")
     tune_allocator()  # These two settings are those of the syncer.
     threadpool_limits(1, "blas")
-    assert not kernels.load_problem(), kernels.load_problem()
     bench = Bench(layer(args.width), args.threads, args.merge)
     measure = partial(timed, values=bench.values, repeat=args.repeat)
     payloads = [bench.payload(seed) for seed in range(args.learners)]

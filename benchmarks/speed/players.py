@@ -51,8 +51,8 @@ from atoll.protocol.messages import (
 )
 from atoll.protocol.ticket import access_to
 from atoll.protocol.versions import PROTOCOL_VERSION
+from atoll.tensors.bf16 import to_payload
 from atoll.tensors.hashing import range_digests
-from atoll.tensors.kernels_numpy import to_payload
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import grids
 

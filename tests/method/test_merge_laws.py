@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
 from atoll.method.weighting import normalized
-from atoll.tensors.kernels_numpy import BLOCK_VALUES
+from atoll.tensors.kernels import BLOCK_VALUES
 from atoll.tensors.layout import Fragment, TensorSpec
 from tests.support.reference.merge import BAND_VALUES, fragment_norm, is_finite, merge_fragment
 

@@ -15,7 +15,7 @@ from threadpoolctl import threadpool_limits
 from atoll.common.thread_pool import ThreadPool
 from atoll.method.cholesky import Cholesky
 from atoll.method.orthogonalize import GAIN_MAX, BandValues, _rescale, orthogonalize
-from atoll.tensors.kernels_numpy import to_fp32, to_payload
+from atoll.tensors.bf16 import to_fp32, to_payload
 from tools.audit import orthogonalization as audit
 
 POWER = 1.0

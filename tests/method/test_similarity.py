@@ -14,8 +14,7 @@ from atoll.method.similarity import Direction, Size, clip_factor, norm_ratios, s
 from atoll.protocol.sites import voter_of
 from atoll.syncer.shard.arrivals import InspectedRange, sketch_of
 from atoll.tensors import kernels
-from atoll.tensors.kernels_numpy import SKETCH_VALUES
-from atoll.tensors.sketches import direction
+from atoll.tensors.sketches import SKETCH_VALUES, direction
 
 X, Y = np.eye(2)
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from atoll.protocol.quantized import encode_range
 from atoll.protocol.validation import WireError
+from atoll.tensors.bf16 import to_fp32
 from atoll.tensors.bits import PRECISIONS, wire_bytes
-from atoll.tensors.kernels_numpy import to_fp32
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 from tests.support.payloads import NOISE, bf16, decoded, encoded

@@ -19,7 +19,7 @@ from atoll.storage.tape.records import (
     SimilarityLine,
     SlotLine,
 )
-from atoll.tensors.kernels_numpy import SKETCH_VALUES
+from atoll.tensors.sketches import SKETCH_VALUES
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.faults import FaultWorld
 from tests.simulation.helpers import equal

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from atoll.protocol.quantized import decode, encode_range
-from atoll.tensors.kernels_numpy import to_payload
+from atoll.tensors.bf16 import to_payload
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 
 NOISE = np.random.default_rng(0).standard_normal(RANGE_VALUES + 200_000, dtype=np.float32)

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 
 from atoll.learner.pytorch.gpu.arithmetic import rebase
 from atoll.method.weighting import normalized
-from atoll.tensors import kernels, kernels_numpy
-from atoll.tensors.kernels_numpy import BLOCK_VALUES
+from atoll.tensors import kernels
+from atoll.tensors.kernels import BLOCK_VALUES
 from atoll.tensors.layout import TensorSpec, make_layout
+from tests.support.reference import kernels as kernels_numpy
 from tests.support.reference.codec import decode, encode
 from tests.support.reference.merge import fragment_norm, merge_fragment
 from tests.support.reference.outer import nesterov
@@ -39,19 +40,10 @@ def payload(seed: int, size: int, kind: str) -> np.ndarray:
     return encode(values(seed, size), kind).numpy().view(DTYPES[kind])
 
 
-def test_library__was_built_where_this_suite_runs() -> None:
-    assert not kernels.load_problem(), "run `make install` with a C compiler"
-
-
-def test_without_the_library__numpy_works_and_the_remedy_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kernels, "LIBRARY", "_none")
-    kernels._load.cache_clear()
-    try:
-        assert "install Atoll from a wheel, or with a C compiler (cc)" in kernels.load_problem()
-        assert kernels.squares(np.ones(3, np.float32)).tolist() == [3.0]
-    finally:
-        monkeypatch.undo()
-        kernels._load.cache_clear()
+def test_without_the_library__the_remedy_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kernels, "LIBRARY", "atoll.tensors._none")
+    with pytest.raises(ImportError, match="pip install"):
+        kernels._load()
 
 
 @given(st.integers(0, 2**32), SIZES, KINDS)
@@ -98,7 +90,7 @@ def test_sketches__keep_the_cosine_of_a_whole_range(shared: str) -> None:
 
 def stepped(work, delta: np.ndarray, kind: str, seed: int, size: int):
     made = [np.empty(size, np.float32), np.empty(size, np.float32), np.empty(size, DTYPES[kind])]
-    state = kernels_numpy.OuterStepArrays(
+    state = kernels.OuterStepArrays(
         values(seed + 50, size).numpy(), values(seed + 51, size).numpy(), *made, lr=0.7, mu=0.5
     )
     return work(delta, state), made
@@ -132,12 +124,12 @@ def test_outer__with_nothing_to_merge__is_momentum_alone_and_says_what_is_not_fi
     theta = np.float32([1, 2])
     momentum = np.float32([0.5, 3e38])
     made = [np.empty(2, np.float32), np.empty(2, np.float32), np.empty(2, np.uint16)]
-    fine = work(np.zeros(2, np.float32), kernels_numpy.OuterStepArrays(theta, momentum, *made, lr=0.7, mu=0.5))
+    fine = work(np.zeros(2, np.float32), kernels.OuterStepArrays(theta, momentum, *made, lr=0.7, mu=0.5))
     assert fine.finite
     assert made[1].tolist() == [0.25, float(np.float32(1.5e38))]
     wild = work(
         np.zeros(2, np.float32),
-        kernels_numpy.OuterStepArrays(np.float32([1, 3.4e38]), np.float32([0.0, 0.0]), *made, lr=0.7, mu=0.5),
+        kernels.OuterStepArrays(np.float32([1, 3.4e38]), np.float32([0.0, 0.0]), *made, lr=0.7, mu=0.5),
     )
     assert not wild.finite, "bf16 rounds it up to infinity"
 

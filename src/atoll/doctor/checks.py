@@ -29,7 +29,6 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import LinkSpeed
 from atoll.protocol.site_link.shared_memory import plan_of
 from atoll.protocol.ticket import JOIN, access_to
-from atoll.tensors import kernels
 from atoll.tensors.bits import PLAIN
 
 SHARED_MEMORY = Path("/dev/shm")
@@ -53,9 +52,6 @@ class Check:
 def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
     """Check what a learner needs from its machine. A thorough check copies a large model on every device."""
     yield Check("Atoll", f"version {__version__}, Python {platform.python_version()}, {platform.platform()}")
-    kernel_problem = kernels.load_problem()
-    if kernel_problem is not None:
-        yield Check("install", kernel_problem, ok=False)
     installed = [topic for topic, package in FRAMEWORKS.items() if is_installed(package)]
     if not installed:
         yield Check("install", "neither PyTorch nor JAX is installed, so this machine can be a syncer, but no learner")

@@ -42,7 +42,6 @@ from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_
 from atoll.protocol.wire_limits import check_specs_fit
 from atoll.storage.directory.run_directory import check_version
 from atoll.storage.logs.step_log import SessionLogs, check_folder
-from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
 
 _log = logging.getLogger("atoll")
@@ -147,7 +146,8 @@ def prepare_join(
     if leads:
         check_tensors(tensors)
         check_specs_fit(tensors)
-        _warn_of_inefficiencies(tensors)
+        if not has_lora(tensors):  # An adapter's steps are large compared to its weights, so a coarse dtype suffices.
+            warn_of_coarse_dtypes(dtypes_of_layers(tensors))
     step_log_folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     name_wait_s = _name_wait_s(options)
     extra = with_settings(options.compatibility_tag, arguments.settings)
@@ -288,13 +288,6 @@ def _choose_name(given: str | None, source: str, *, leads: bool) -> str:
             "together, join with one that holds both, such as torch.nn.ModuleList([a, b])"
         )
     return name
-
-
-def _warn_of_inefficiencies(tensors: tuple[TensorSpec, ...]) -> None:
-    if kernels.load_problem():
-        _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.load_problem())
-    if not has_lora(tensors):  # An adapter's steps are large compared to its weights, so a coarse dtype suffices.
-        warn_of_coarse_dtypes(dtypes_of_layers(tensors))
 
 
 def has_lora(tensors: tuple[TensorSpec, ...]) -> bool:

@@ -7,7 +7,7 @@ fp32. It is little-endian and has no header. bf16 rounds to nearest, ties to eve
 import numpy as np
 
 from atoll.tensors import kernels
-from atoll.tensors.kernels_numpy import to_fp32
+from atoll.tensors.bf16 import to_fp32
 from atoll.tensors.layout import Fragment
 from atoll.tensors.ranges import RANGE_VALUES
 

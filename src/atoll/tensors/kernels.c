@@ -1,8 +1,8 @@
 /* Fused passes over the bytes of fragments. Compiled when the package is built (pyproject.toml), loaded by kernels.py.
 
    Their arithmetic is docs/internals/numerics.md, to the last bit: every operation is one IEEE operation, in the order told
-   there. So no fast-math, and no contraction of a product and a sum into one operation. kernels_numpy.py does the same in
-   numpy; tests compare both.
+   there. So no fast-math, and no contraction of a product and a sum into one operation. The tests compare them with
+   tests/support/reference/kernels.py.
 
    A payload is bf16 (wide 0) or fp32 (wide 1), little-endian. n counts values. A block is 65,536 values from where the
    tensor begins; who cuts a tensor cuts it between two blocks. */

@@ -9,8 +9,8 @@ from hashlib import shake_128
 
 import numpy as np
 
-from atoll.tensors.kernels_numpy import SKETCH_VALUES
-
+SKETCH_VALUES = 2039
+"""Length of a sketch. It is a prime, so that the columns of a matrix spread over the whole sketch."""
 SKETCH_BYTES = 4 * SKETCH_VALUES
 
 

@@ -34,7 +34,7 @@ from atoll.errors import ConfigError
 from atoll.method.rules import CANCELLED_BELOW
 from atoll.method.weighting import normalized
 from atoll.protocol.config import check_choice
-from atoll.tensors.kernels_numpy import BLOCK_VALUES
+from atoll.tensors.kernels import BLOCK_VALUES
 from atoll.tensors.layout import Fragment
 
 # Work goes in bands of whole blocks: all of it is elementwise or within a block, so bands bound memory, not

@@ -23,7 +23,6 @@ from atoll.syncer.shard.driver import ShardDriver
 from atoll.syncer.shard.rate_limits import RateLimit
 from atoll.syncer.shard.versions import Published
 from atoll.syncer.workers.placement import Placement
-from atoll.tensors import kernels
 from atoll.tensors.ranges import values_of
 from atoll.tensors.shard_parts import layout_of, parts_of
 
@@ -107,8 +106,6 @@ class ShardHost:
             part=part,
             local_shards=self._local_shards,
         )
-        if kernels.load_problem():
-            self._notice(f"merges are many times slower than necessary: {kernels.load_problem()}")
 
     def perform(self, action: ShardAction) -> None:
         """Carry out an action of the state machine on the bytes."""

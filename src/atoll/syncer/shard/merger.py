@@ -34,7 +34,7 @@ from atoll.syncer.machine.events import Merge, MergeDone
 from atoll.syncer.shard.arrivals import norm, values_of
 from atoll.syncer.shard.buffers import allocate
 from atoll.syncer.shard.versions import Derived, FragmentValues, Update
-from atoll.tensors import kernels, kernels_numpy
+from atoll.tensors import bf16, kernels
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.hashing import digest, digest_text, identity
 from atoll.tensors.layout import Layout
@@ -74,7 +74,7 @@ class _RangeResult(NamedTuple):
     digest: bytes
     finite: bool
     stats: np.ndarray | None = None
-    """Statistics of the outer step (tensors/kernels_numpy.py: OuterStepResult)."""
+    """Statistics of the outer step (tensors/kernels.py: OuterStepResult)."""
     code: bytes = b""
     """The quantized difference that leads to its update."""
 
@@ -158,8 +158,8 @@ class Merger:
             here = slice(span.start, span.stop)
             if update is None:
                 dtype = np.dtype(np.uint16 if kind == "bf16" and span.trained else np.float32)
-                payload[byte_slice] = kernels_numpy.to_payload(values[here], dtype).view(np.uint8)
-            published = kernels_numpy.to_fp32(values_of(payload, grid, index, kind))
+                payload[byte_slice] = bf16.to_payload(values[here], dtype).view(np.uint8)
+            published = bf16.to_fp32(values_of(payload, grid, index, kind))
             if theta is None:
                 values[here] = published
             if momentum is None:
@@ -237,7 +237,7 @@ class Merger:
         else:
             # Gradients do not train buffers, so they are averaged and get no outer step (R29).
             values = [values_of(sent.payload, grid, index, self._config.payload) for sent in job.sent]
-            theta[:] = kernels_numpy.mean(values, job.shares)
+            kernels.delta(values, [-share for share in job.shares], 1.0, theta)  # It negates each value.
             job.momentum[span.start : span.stop] = 0.0
             update = theta
             finite = bool(np.isfinite(theta).all())
@@ -251,7 +251,7 @@ class Merger:
             return _RangeResult(digest(published.data), False, stats)
         return _RangeResult(digest(published.data), finite, stats, code)
 
-    def _step_parameters(self, job: _MergeJob, index: int, update: np.ndarray) -> kernels_numpy.OuterStepResult:
+    def _step_parameters(self, job: _MergeJob, index: int, update: np.ndarray) -> kernels.OuterStepResult:
         """Take the outer step on one range of parameters. `update` receives them in the payload format."""
         span = self.grids[job.action.fragment].ranges[index]
         here = slice(span.start, span.stop)
@@ -264,7 +264,7 @@ class Merger:
             job.audit_delta[here] = delta
         old_theta = self._apply_decay(span, job.mixes, job.base)
         rates = job.action.rates
-        arrays = kernels_numpy.OuterStepArrays(
+        arrays = kernels.OuterStepArrays(
             old_theta, job.base.momentum[here], job.theta[here], job.momentum[here], update, rates.lr, rates.momentum
         )
         stepped = kernels.outer(delta, arrays)

@@ -16,7 +16,7 @@ from typing import Any
 from atoll.common.worker_state import inherited
 
 LIBRARY = "atoll.learner.pytorch.data._workers"
-"""The compiled workers.c. It is missing on macOS, and after an installation from source without a compiler."""
+"""The compiled workers.c. It is missing on macOS."""
 FORK_SERVER_MODULE = "atoll.learner.pytorch.data.fork_server"
 
 

@@ -20,8 +20,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
-from atoll.tensors.kernels_numpy import SKETCH_VALUES
-from atoll.tensors.sketches import direction
+from atoll.tensors.sketches import SKETCH_VALUES, direction
 
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""

@@ -1,23 +1,12 @@
-"""The kernels of kernels.py in numpy: the fallback, and the readable reference."""
+"""The compiled kernels in plain numpy, which must give the same bits."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from hashlib import shake_128
-from typing import NamedTuple, cast
+from typing import cast
 
 import numpy as np
 
-BLOCK_VALUES = 65_536
-SKETCH_VALUES = 2039
-"""Length of a sketch. It is a prime, so that the columns of a matrix spread over the whole sketch."""
-SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)
-"""A fixed random sign for each row that `sketch` adds up."""
-
-FP32_MAGNITUDE_MASK = 0x7FFFFFFF
-FP32_INFINITY = 0x7F800000
-BF16_QUIET_BIT = 0x40
-JUST_BELOW_HALF = 0x7FFF
-"""Added to an fp32 bit pattern before its lower 16 bits are dropped, to round to the nearest bf16."""
+from atoll.tensors.bf16 import to_fp32, to_payload
+from atoll.tensors.kernels import BLOCK_VALUES, SIGNS, SKETCH_VALUES, OuterStepArrays, OuterStepResult
 
 LEVEL_MAX = 127
 FINE = 64
@@ -29,49 +18,6 @@ STEP_MIN = 2.0**-100
 ESCAPE = 3
 """The two-bit symbol for a level that is stored in an overflow byte."""
 SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
-
-
-@dataclass(frozen=True, slots=True)
-class OuterStepArrays:
-    """Inputs and outputs of an outer step; all 1-D, of one length."""
-
-    theta: np.ndarray
-    momentum: np.ndarray
-    theta_new: np.ndarray
-    momentum_new: np.ndarray
-    update: np.ndarray
-    """The update in its wire format: uint16 (bf16) or float32."""
-    lr: float
-    mu: float
-    """The momentum coefficient."""
-
-
-class OuterStepResult(NamedTuple):
-    """Statistics of an outer step."""
-
-    finite: bool
-    dot_products: np.ndarray
-    """Four values for display: |Delta|^2, Delta.momentum, |momentum|^2 and |Theta' - Theta|^2."""
-
-
-def to_fp32(payload: np.ndarray) -> np.ndarray:
-    """Return an fp32 copy of a payload (uint16 holds bf16)."""
-    if payload.dtype == np.float32:
-        return payload.copy()
-    return (payload.astype(np.uint32) << 16).view(np.float32)
-
-
-def to_payload(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
-    """Convert fp32 values to a payload, rounding to nearest with ties to even. NaN stays NaN."""
-    if dtype == np.float32:
-        return values
-    bits = np.ascontiguousarray(values).view(np.uint32)
-    truncated = bits >> 16  # bf16 is the upper half of fp32
-    is_odd = truncated & np.uint32(1)
-    rounded = (bits + np.uint32(JUST_BELOW_HALF) + is_odd) >> 16  # In a tie, only an odd value is rounded up.
-    is_nan = (bits & FP32_MAGNITUDE_MASK) > FP32_INFINITY
-    quiet_nan = truncated | np.uint32(BF16_QUIET_BIT)
-    return np.where(is_nan, quiet_nan, rounded).astype(np.uint16)
 
 
 def block_sums(values: np.ndarray) -> np.ndarray:
@@ -96,14 +42,6 @@ def mixed(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.ndarr
     total = (-to_fp32(sent[0])).astype(np.float64) * coefficients[0]
     for payload, coefficient in zip(sent[1:], coefficients[1:], strict=True):
         total = total + (-to_fp32(payload)).astype(np.float64) * coefficient
-    return total
-
-
-def mean(sent: Sequence[np.ndarray], shares: Sequence[float]) -> np.ndarray:
-    """Return sum_l share_l * sent_l in fp64, added in the given order."""
-    total = to_fp32(sent[0]).astype(np.float64) * shares[0]
-    for payload, share in zip(sent[1:], shares[1:], strict=True):
-        total = total + to_fp32(payload).astype(np.float64) * share
     return total
 
 
