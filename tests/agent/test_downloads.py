@@ -49,7 +49,7 @@ def test_learner__catches_up_by_a_chain_of_differences__or_by_the_whole_fragment
     async def scenario(rig: Rig) -> None:
         syncer = Quantized(rig)
         assert await syncer.fetch() == 16
-        for behind, bits in ((1, 2.25), (3, 6.75), (8, 16), (1, 2.25)):
+        for behind, bits in ((1, 2.15), (3, 6.45), (8, 16), (1, 2.15)):
             syncer.step(behind)
             assert await syncer.fetch(expected_bytes) == pytest.approx(bits, rel=0.02)
         assert await syncer.fetch() == 0

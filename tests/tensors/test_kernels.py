@@ -158,13 +158,30 @@ def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind
 def test_quantization__has_the_bits_of_numpy(seed: int, size: int) -> None:
     sent = payload(seed, size, "bf16")
     base = payload(seed + 1, size, "bf16") if seed % 2 else None
-    found = []
-    for work in (kernels, kernels_numpy):
-        levels, scales = work.quantize(sent, base, (0.25, 0.95, 1.95)[seed % 3])
-        symbols, overflow = work.pack(np.append(levels, np.zeros(-size % 4, dtype=np.int8)))
-        assert np.array_equal(work.unpack(symbols, overflow, size), levels)
-        assert not len(overflow) or work.unpack(symbols, overflow[1:], size) is None
-        found.append([each.tobytes() for each in (levels, scales, symbols, overflow)])
-    assert found[0] == found[1]
+    spacing = (0.25, 0.95, 1.95)[seed % 3]
+    levels = np.empty(size, np.int8)
+    scales = kernels.quantize(sent, base, spacing, levels)
+    expected_levels, expected_scales = kernels_numpy.quantize(sent, base, spacing)
+    assert (levels.tobytes(), scales.tobytes()) == (expected_levels.tobytes(), expected_scales.tobytes())
     kernels.dequantize(levels, scales, base, sent)
     assert np.array_equal(sent, kernels_numpy.dequantize(levels, scales, base))
+
+
+def test_quantization__of_the_largest_levels__does_not_overflow_its_sums() -> None:
+    sent = encode(torch.ones(BLOCK_VALUES), "bf16").numpy().view(np.uint16)
+    levels = np.empty(BLOCK_VALUES, np.int8)
+    scales = kernels.quantize(sent, None, 0.001, levels)
+    assert set(levels) == {127}
+    assert scales.tobytes() == kernels_numpy.quantize(sent, None, 0.001)[1].tobytes()
+
+
+@given(st.integers(0, 2**32), st.integers(0, 40), st.sampled_from([0.5, 4, 100]))
+def test_packing__has_the_bits_of_numpy(seed: int, groups: int, spread: float) -> None:
+    drawn = np.random.default_rng(seed).normal(0, spread, groups * kernels.GROUP_LEVELS)
+    levels = drawn.round().clip(-127, 127).astype(np.int8)
+    symbols, overflow = kernels.pack(levels)
+    assert [symbols.tobytes(), overflow.tobytes()] == [each.tobytes() for each in kernels_numpy.pack(levels)]
+    for work in (kernels, kernels_numpy):
+        assert np.array_equal(work.unpack(symbols, overflow), levels)
+        assert not len(overflow) or work.unpack(symbols, overflow[1:]) is None
+        assert work.unpack(symbols, np.append(overflow, np.int8(9))) is None

@@ -14,10 +14,10 @@ from atoll.agent.buffers import ShardBuffers, off_loop
 from atoll.agent.machine.events import StartUpload, UploadEnded, UploadResult, UploadSent
 from atoll.network.pool import ConnectionPool
 from atoll.protocol.bulk_messages import Answer, Chunk, Request, UploadPiece, UploadState
-from atoll.protocol.quantized import encode_range
+from atoll.protocol.quantized import encode_range, frames_of
 from atoll.protocol.validation import WireError
 from atoll.tensors.bits import PLAIN
-from atoll.tensors.hashing import Sliced, range_digests
+from atoll.tensors.hashing import Sliced, digest, range_digests
 from atoll.tensors.ranges import Grid
 
 
@@ -75,18 +75,24 @@ class _UploadAttempt:
         self.task.cancel()
 
     async def _run(self) -> None:
-        """Quantize and hash the buffer, and send the bytes that the shard lacks."""
+        """Quantize and hash the contribution, and send the bytes that the shard lacks."""
         self._code = await self._quantize_once()
         self._spans: Sequence[tuple[int, int]] = [(0, self._size_bytes)]
         if self._action.again:
             # The query comes before hashing: a contribution that has arrived completely may be merged already, and its
             # buffer reused.
             self._spans = await self._query_missing_spans()
-        cuts = self._grid.cuts
-        self._digests = asyncio.create_task(off_loop(lambda: range_digests(self._values, cuts), cuts[-1]))
+        self._digests = asyncio.create_task(off_loop(self._hash_ranges, self._size_bytes))
         if self._code:
             await self._digests  # hashing must not count as time on the link
         await self._pool.move(self, self._spans)
+
+    def _hash_ranges(self) -> list[bytes]:
+        """Return the digest of each range, as it travels."""
+        if not self._code:
+            return range_digests(self._values, self._grid.cuts)
+        frames, _ = frames_of(memoryview(self._code), self._grid)
+        return [digest(frame) for frame in frames]
 
     async def _query_missing_spans(self) -> Sequence[tuple[int, int]]:
         """Ask the shard which bytes it lacks, by sending an empty piece."""
@@ -125,7 +131,7 @@ class _UploadAttempt:
         return b"".join(codes) if code_bytes < grid.cuts[-1] else b""
 
     async def request(self, start: int, stop: int) -> Request:
-        """Return the request with a piece. The last piece also carries the digests of the whole buffer."""
+        """Return the request with a piece. The last piece also carries the digests of all ranges."""
         data: Sliced = memoryview(self._code) if self._code else self._values
         _, last_stop = self._spans[-1]
         seal = b"".join(await self._digests) if stop >= last_stop else b""

@@ -7,8 +7,8 @@ The code of a range is a 4-byte length and a zstd frame of that length. The fram
 
     scales     one fp32 per block of quantized values
     exact      the tensors that are not quantized
-    symbols    two bits per quantized value (`kernels.pack`)
-    overflow   one byte for each level that two bits cannot express
+    symbols    four bits per quantized value (`kernels.pack`)
+    overflow   one byte for each level that four bits cannot express
 
 docs/internals/numerics.md, section 10, defines the numbers.
 """
@@ -27,10 +27,9 @@ from atoll.tensors.ranges import Grid, Range
 LENGTH_BYTES = 4
 SCALE_BYTES = 4
 WORD_BYTES = 2
-LEVELS_PER_SYMBOL_BYTE = 4
+LEVELS_PER_SYMBOL_BYTE = 2
 ZSTD = zstandard.ZstdCompressionParameters(strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, window_log=17)
 """Settings that reduce zstd to little more than Huffman coding. The data is noise, so it has no useful repetitions."""
-NO_LEVELS = np.empty(0, dtype=np.int8)
 
 
 def encode_range(data: Data, base: Data | None, value_range: Range, bits: int) -> tuple[bytes, memoryview] | None:
@@ -42,24 +41,28 @@ def encode_range(data: Data, base: Data | None, value_range: Range, bits: int) -
         value_range: The range.
         bits: The precision, a key of PRECISIONS.
     """
-    values = _words(data).copy()
+    values = _words(data)
     base_values = None if base is None else _words(base)
     quantized, exact = _split_by_quantization(value_range)
-    levels = [NO_LEVELS]
+    rounded = np.empty_like(values)
+    levels = np.empty(_padded_count(quantized), dtype=np.int8)
+    unused_levels = levels
     scales = []
     for span in quantized:
+        span_levels, unused_levels = np.split(unused_levels, [_length(span)])
         span_base = None if base_values is None else base_values[span]
-        span_levels, span_scales = kernels.quantize(values[span], span_base, PRECISIONS[bits].spacing)
+        span_scales = kernels.quantize(values[span], span_base, PRECISIONS[bits].spacing, span_levels)
         if not np.isfinite(span_scales).all():
             return None
-        # Overwrite the values with their rounded version, which is what the receiver will get.
-        kernels.dequantize(span_levels, span_scales, span_base, values[span])
-        levels.append(span_levels)
+        kernels.dequantize(span_levels, span_scales, span_base, rounded[span])
         scales.append(span_scales)
+    unused_levels[:] = 0
+    for span in exact:
+        rounded[span] = values[span]
     exact_values = [values[span] for span in exact]
     head = b"".join(array.data for array in scales + exact_values)
-    symbols, overflow = kernels.pack(np.concatenate(levels))
-    return _compress(head, symbols.data, overflow.data), values.data.cast("B")
+    symbols, overflow = kernels.pack(levels)
+    return _compress(head, symbols.data, overflow.data), rounded.data.cast("B")
 
 
 def decode(code: memoryview, base: Sliced | None, grid: Grid, target: Writable, *, chain_max: int = 1) -> None:
@@ -72,7 +75,9 @@ def decode(code: memoryview, base: Sliced | None, grid: Grid, target: Writable, 
         for index, frame in enumerate(frames):
             span = grid.bytes_of(index)
             base_values = None if base is None else _words(base[span])
-            target[span] = decode_range(frame, base_values, grid.ranges[index])
+            values = np.empty((span.stop - span.start) // WORD_BYTES, dtype=np.uint16)
+            decode_range(frame, base_values, grid.ranges[index], values)
+            target[span] = values.data.cast("B")
         if not code:
             return
         base = target
@@ -91,24 +96,23 @@ def frames_of(code: memoryview, grid: Grid) -> tuple[list[memoryview], memoryvie
     return frames, code
 
 
-def decode_range(frame: memoryview, base_values: np.ndarray | None, value_range: Range) -> memoryview:
-    """Return the payload of one range. If the frame is a difference, pass its base as uint16. Raises WireError."""
+def decode_range(frame: memoryview, base_values: np.ndarray | None, value_range: Range, values: np.ndarray) -> None:
+    """Write the payload of one range to `values`. It and the base of a difference are uint16. Raises WireError."""
     quantized, exact = _split_by_quantization(value_range)
-    quantized_count = sum(_length(span) for span in quantized)
+    level_count = _padded_count(quantized)
     exact_count = sum(_length(span) for span in exact)
     block_count = sum(kernels.blocks(_length(span)) for span in quantized)
 
     scales_end = SCALE_BYTES * block_count
     exact_end = scales_end + WORD_BYTES * exact_count
-    symbols_end = exact_end + math.ceil(quantized_count / LEVELS_PER_SYMBOL_BYTE)
-    content = _decompress(frame, least_bytes=symbols_end, most_bytes=symbols_end + quantized_count)
+    symbols_end = exact_end + level_count // LEVELS_PER_SYMBOL_BYTE
+    content = _decompress(frame, least_bytes=symbols_end, most_bytes=symbols_end + level_count)
     scales = content[:scales_end].view(np.float32)
     exact_words = content[scales_end:exact_end].view(np.uint16)
-    levels = kernels.unpack(content[exact_end:symbols_end], content[symbols_end:], quantized_count)
+    levels = kernels.unpack(content[exact_end:symbols_end], content[symbols_end:])
     if levels is None or not np.isfinite(scales).all():
         raise WireError("a quantized range has a scale that is not finite, or too few or too many levels")
 
-    values = np.empty(quantized_count + exact_count, dtype=np.uint16)
     for span in exact:
         size = _length(span)
         values[span] = exact_words[:size]
@@ -120,7 +124,6 @@ def decode_range(frame: memoryview, base_values: np.ndarray | None, value_range:
         kernels.dequantize(levels[:size], scales[:blocks], span_base, values[span])
         levels = levels[size:]
         scales = scales[blocks:]
-    return values.data.cast("B")
 
 
 def _split_by_quantization(value_range: Range) -> tuple[list[slice], list[slice]]:
@@ -132,6 +135,12 @@ def _split_by_quantization(value_range: Range) -> tuple[list[slice], list[slice]
     large = [span for span in spans if _length(span) >= QUANTIZED_VALUES_MIN]
     small = [span for span in spans if _length(span) < QUANTIZED_VALUES_MIN]
     return large, small
+
+
+def _padded_count(quantized: list[slice]) -> int:
+    """Return the number of levels in a frame. Zeros fill their last group."""
+    groups = math.ceil(sum(map(_length, quantized)) / kernels.GROUP_LEVELS)
+    return groups * kernels.GROUP_LEVELS
 
 
 def _length(span: slice) -> int:

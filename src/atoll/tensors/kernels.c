@@ -37,13 +37,19 @@ INLINE float narrow(uint16_t bits) {
     return value;
 }
 
-/* To nearest, ties to even; NaN stays one. */
+/* To nearest, ties to even. Some NaNs would become zero. */
+INLINE uint16_t rounded_number(float value) {
+    uint32_t bits;
+    memcpy(&bits, &value, 4);
+    return (uint16_t)((bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16);
+}
+
+/* The same, but NaN stays one. */
 INLINE uint16_t rounded(float value) {
     uint32_t bits;
     memcpy(&bits, &value, 4);
-    uint32_t up = (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
-    uint32_t nan = (bits >> 16) | 0x40u;
-    return (uint16_t)((bits & 0x7fffffffu) > 0x7f800000u ? nan : up);
+    uint16_t nan = (uint16_t)((bits >> 16) | 0x40u);
+    return (bits & 0x7fffffffu) > 0x7f800000u ? nan : rounded_number(value);
 }
 
 INLINE float load(const void *payload, i64 at, int wide) {
@@ -327,11 +333,15 @@ EXPORT void atoll_rebase(float *theta, void *anchor, const void *update, const v
 
 #define LEVEL_MAX 127
 #define FINE 64
-#define ESCAPE 3
+/* Products of levels that fit into a sum of 32 bits. */
+#define RUN 2048
 
-/* To nearest, ties to even: a sum with this constant has no room for a fraction. */
-INLINE int nearest(float value) {
-    return (int)((value + 12582912.0f) - 12582912.0f);
+/* To nearest, ties to even: a sum with this constant has no room for a fraction, and its last bits are the integer. */
+INLINE int16_t nearest(float value) {
+    float sum = value + 12582912.0f;
+    uint32_t bits;
+    memcpy(&bits, &sum, 4);
+    return (int16_t)bits;
 }
 
 /* The levels of one block. Returns its scale, or NaN if a value is too large. */
@@ -352,12 +362,18 @@ INLINE float quantize_block(const float *restrict x, int n, double spacing, int8
     double step = fmax(fmax(spacing * sqrt(sum / n), (double)most / LEVEL_MAX), 0x1p-100);
     float inverse = (float)(1 / step);
     i64 dot = 0, length = 0;
-    for (int i = 0; i < n; i++) {
-        float steps = x[i] * inverse;
-        int level = nearest(steps);
-        levels[i] = (int8_t)level;
-        dot += level * nearest(steps * FINE);
-        length += level * level;
+    for (int from = 0; from < n; from += RUN) {
+        int stop = n - from < RUN ? n : from + RUN;
+        int32_t run_dot = 0, run_length = 0;
+        for (int i = from; i < stop; i++) {
+            float steps = x[i] * inverse;
+            int16_t level = nearest(steps);
+            levels[i] = (int8_t)level;
+            run_dot += level * nearest(steps * FINE);
+            run_length += level * level;
+        }
+        dot += run_dot;
+        length += run_length;
     }
     return length ? (float)(step * ((double)dot / (double)(FINE * length))) : 0.0f;
 }
@@ -381,44 +397,68 @@ EXPORT int atoll_quantize(const uint16_t *values, const uint16_t *base, i64 n, d
 }
 
 /* values = bf16(base + level * scale). base may be NULL. */
-EXPORT void atoll_dequantize(const int8_t *levels, const float *scales, const uint16_t *base, i64 n,
+EXPORT void atoll_dequantize(const int8_t *restrict levels, const float *scales, const uint16_t *base, i64 n,
                              uint16_t *restrict values) {
     for (i64 start = 0; start < n; start += BLOCK) {
         float scale = *scales++;
         i64 stop = n - start < BLOCK ? n : start + BLOCK;
         for (i64 i = start; i < stop; i++)
-            values[i] = rounded((base ? narrow(base[i]) : 0.0f) + (float)levels[i] * scale);
+            values[i] = rounded_number((base ? narrow(base[i]) : 0.0f) + (float)levels[i] * scale);
     }
 }
 
-/* Four levels per byte of `symbols`. Returns the bytes in `overflow`, which must have room for all levels. */
-EXPORT i64 atoll_pack(const int8_t *restrict levels, i64 bytes, uint8_t *restrict symbols, uint8_t *restrict overflow) {
-    i64 count = 0;
-    for (i64 i = 0; i < bytes; i++) {
-        unsigned byte = 0;
-        for (int k = 0; k < 4; k++) {
-            int level = levels[4 * i + k];
-            unsigned code = (uint8_t)((2 * level) ^ (level >> 7));
-            byte |= (code < ESCAPE ? code : ESCAPE) << 2 * k;
-            overflow[count] = (uint8_t)code;
-            count += code >= ESCAPE;
-        }
-        symbols[i] = (uint8_t)byte;
+/* ---------------------------------------------------------------- packing */
+
+/* A level from -OFFSET to OFFSET is a symbol of four bits. Any other is an ESCAPE, and a byte of the overflow. */
+#define OFFSET 7
+#define ESCAPE 15
+/* Levels whose escapes fit into one mask. */
+#define GROUP 64
+
+/* One bit for each level of a group, which is set for an escape. A branch per level would be mispredicted. */
+INLINE uint64_t escapes(const uint8_t *symbols) {
+    uint64_t mask = 0;
+    for (int k = 0; k < 4; k++) {
+        uint64_t bits;
+        memcpy(&bits, symbols + 8 * k, 8);
+        bits &= bits >> 2;
+        bits &= (bits >> 1) & 0x1111111111111111u;
+        bits = (bits | bits >> 3) & 0x0303030303030303u;
+        bits = (bits | bits >> 6) & 0x000f000f000f000fu;
+        mask |= (bits * 0x0001001001001000u) >> 48 << 16 * k; /* The product moves the four nibbles to the top. */
     }
+    return mask;
+}
+
+INLINE uint8_t symbol_of(int8_t level) {
+    uint8_t symbol = (uint8_t)(level + OFFSET);
+    return symbol < ESCAPE ? symbol : ESCAPE;
+}
+
+/* Two levels per byte of `symbols`; n is a multiple of GROUP. Returns the bytes in `overflow`, which needs room for n. */
+EXPORT i64 atoll_pack(const int8_t *restrict levels, i64 n, uint8_t *restrict symbols, int8_t *restrict overflow) {
+    for (i64 i = 0; i < n / 2; i++)
+        symbols[i] = (uint8_t)(symbol_of(levels[2 * i]) | symbol_of(levels[2 * i + 1]) << 4);
+    i64 count = 0;
+    for (i64 start = 0; start < n; start += GROUP)
+        for (uint64_t mask = escapes(symbols + start / 2); mask; mask &= mask - 1)
+            overflow[count++] = levels[start + __builtin_ctzll(mask)];
     return count;
 }
 
-/* The inverse. Returns the bytes that it took from `overflow`, which must have room for all levels. */
-EXPORT i64 atoll_unpack(const uint8_t *restrict symbols, const uint8_t *restrict overflow, i64 bytes,
+/* The inverse. Returns 1 if the symbols have exactly as many escapes as `overflow` has bytes, and 0 otherwise. */
+EXPORT int atoll_unpack(const uint8_t *restrict symbols, const int8_t *restrict overflow, i64 overflow_bytes, i64 n,
                         int8_t *restrict levels) {
-    i64 count = 0;
-    for (i64 i = 0; i < bytes; i++) {
-        for (int k = 0; k < 4; k++) {
-            unsigned symbol = symbols[i] >> 2 * k & 3u, escaped = (symbol + 1) >> 2;
-            unsigned code = symbol ^ ((symbol ^ overflow[count]) & -escaped); /* a branch would be mispredicted */
-            levels[4 * i + k] = (int8_t)((code >> 1) ^ -(code & 1u));
-            count += escaped;
-        }
+    for (i64 i = 0; i < n / 2; i++) {
+        levels[2 * i] = (int8_t)((symbols[i] & 15) - OFFSET);
+        levels[2 * i + 1] = (int8_t)((symbols[i] >> 4) - OFFSET);
     }
-    return count;
+    i64 count = 0;
+    for (i64 start = 0; start < n; start += GROUP)
+        for (uint64_t mask = escapes(symbols + start / 2); mask; mask &= mask - 1) {
+            if (count == overflow_bytes)
+                return 0;
+            levels[start + __builtin_ctzll(mask)] = overflow[count++];
+        }
+    return count == overflow_bytes;
 }

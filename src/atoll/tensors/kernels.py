@@ -19,6 +19,8 @@ type Payload = np.ndarray
 """uint16 (bf16) or float32, 1-D, contiguous."""
 LIBRARY = "atoll.tensors._kernels"
 BLOCK_VALUES = 65_536
+GROUP_LEVELS = 64
+"""`pack` takes a multiple of this many levels."""
 SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)
 """A fixed random sign for each row that `sketch` adds up."""
 _POINTER = ctypes.c_void_p
@@ -37,7 +39,7 @@ _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
     "atoll_quantize": ([_POINTER, _POINTER, _LONG, _DOUBLE, _POINTER, _POINTER], _INT),
     "atoll_dequantize": ([_POINTER, _POINTER, _POINTER, _LONG, _POINTER], None),
     "atoll_pack": ([_POINTER, _LONG, _POINTER, _POINTER], _LONG),
-    "atoll_unpack": ([_POINTER, _POINTER, _LONG, _POINTER], _LONG),
+    "atoll_unpack": ([_POINTER, _POINTER, _LONG, _LONG, _POINTER], _INT),
 }
 
 
@@ -189,18 +191,18 @@ def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | 
     )
 
 
-def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
-    """Round values - base (bf16 [n]) to a grid; return the levels (int8 [n]) and a scale per block (fp32).
+def quantize(values: Payload, base: Payload | None, spacing: float, levels: np.ndarray) -> np.ndarray:
+    """Round values - base (bf16 [n]) to a grid. Write the `levels` (int8 [n]), and return a scale per block (fp32).
 
     `spacing` is in units of the block's root mean square. A block with a value that is too large gets the scale NaN.
     """
-    levels = np.zeros(len(values), dtype=np.int8)
+    assert len(levels) == len(values)
     scales = np.empty(blocks(len(values)), dtype=np.float32)
     base_address = None if base is None else address(base)
     _check_allocation(
         _library.atoll_quantize(address(values), base_address, len(values), spacing, address(levels), address(scales))
     )
-    return levels, scales
+    return scales
 
 
 def dequantize(levels: np.ndarray, scales: np.ndarray, base: Payload | None, values: Payload) -> None:
@@ -211,22 +213,21 @@ def dequantize(levels: np.ndarray, scales: np.ndarray, base: Payload | None, val
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Pack four levels into each byte. Returns the packed symbols and the overflow, both uint8.
+    """Pack two levels into each byte. Return these symbols (uint8) and the overflow (int8).
 
-    Each level becomes a two-bit symbol: 0, -1, 1 or "other". For each "other", the overflow has a byte with its value.
-    Packing helps the Huffman code that follows, which spends at least one bit on every byte.
+    A symbol has four bits: a level from -7 to 7, or "other". For each "other", the overflow has a byte with its level.
+    The Huffman code that follows spends its time per byte, and at least one bit on each.
     """
-    levels = np.concatenate((levels, np.zeros(-len(levels) % 4, dtype=np.int8)))
-    symbols = np.empty(len(levels) // 4, dtype=np.uint8)
-    overflow = np.empty(len(levels), dtype=np.uint8)
-    overflow_count = _library.atoll_pack(address(levels), len(symbols), address(symbols), address(overflow))
+    assert len(levels) % GROUP_LEVELS == 0
+    symbols = np.empty(len(levels) // 2, dtype=np.uint8)
+    overflow = np.empty(len(levels), dtype=np.int8)
+    overflow_count = _library.atoll_pack(address(levels), len(levels), address(symbols), address(overflow))
     return symbols, overflow[:overflow_count]
 
 
-def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
-    """Invert `pack`, and return int8 [size]; None if the length of `overflow` does not match the symbols."""
-    levels = np.empty(4 * len(symbols), dtype=np.int8)
-    padded = np.zeros(4 * len(symbols), dtype=np.uint8)  # Damaged symbols may refer to more overflow than exists.
-    padded[: len(overflow)] = overflow
-    used_overflow = _library.atoll_unpack(address(symbols), address(padded), len(symbols), address(levels))
-    return levels[:size] if used_overflow == len(overflow) else None
+def unpack(symbols: np.ndarray, overflow: np.ndarray) -> np.ndarray | None:
+    """Invert `pack`. Return None if the length of `overflow` does not match the symbols."""
+    levels = np.empty(2 * len(symbols), dtype=np.int8)
+    assert len(levels) % GROUP_LEVELS == 0
+    matches = _library.atoll_unpack(address(symbols), address(overflow), len(overflow), len(levels), address(levels))
+    return levels if matches else None

@@ -15,9 +15,9 @@ same sums in any order."""
 MAGNITUDE_MAX = 2.0**100
 STEP_MIN = 2.0**-100
 """Limits that keep the arithmetic of quantization within the range of fp32."""
-ESCAPE = 3
-"""The two-bit symbol for a level that is stored in an overflow byte."""
-SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
+OFFSET = 7
+ESCAPE = 15
+"""The symbol of a level that is stored in an overflow byte."""
 
 
 def block_sums(values: np.ndarray) -> np.ndarray:
@@ -121,29 +121,17 @@ def dequantize(levels: np.ndarray, scales: np.ndarray, base: np.ndarray | None) 
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the 2-bit symbols and the overflow bytes of `levels`, whose length must be a multiple of four."""
-    codes = _zigzag(levels)
-    groups_of_four = np.minimum(codes, ESCAPE).reshape(-1, 4)
-    symbols = np.bitwise_or.reduce(groups_of_four << SHIFTS, axis=1)
-    overflow = codes[codes >= ESCAPE]
-    return symbols, overflow
+    """Return the pairs of symbols and the overflow of `levels`, whose length must be even."""
+    is_small = np.abs(levels.astype(int)) <= OFFSET
+    symbols = np.where(is_small, levels + OFFSET, ESCAPE).astype(np.uint8)
+    return symbols[0::2] | symbols[1::2] << 4, levels[~is_small]
 
 
-def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
+def unpack(symbols: np.ndarray, overflow: np.ndarray) -> np.ndarray | None:
     """Invert `pack`; return None if the length of `overflow` does not match the symbols."""
-    codes = ((symbols[:, None] >> SHIFTS) & 0b11).reshape(-1)
-    if np.count_nonzero(codes == ESCAPE) != len(overflow):
+    singles = np.stack((symbols & 15, symbols >> 4), axis=1).ravel()
+    if np.count_nonzero(singles == ESCAPE) != len(overflow):
         return None
-    codes[codes == ESCAPE] = overflow
-    return _undo_zigzag(codes)[:size]
-
-
-def _zigzag(levels: np.ndarray) -> np.ndarray:
-    """Map the int8 values 0, -1, 1, -2, 2 ... to the uint8 codes 0, 1, 2, 3, 4 ..."""
-    codes: np.ndarray = (levels << 1) ^ (levels >> 7)
-    return codes.view(np.uint8)
-
-
-def _undo_zigzag(codes: np.ndarray) -> np.ndarray:
-    levels: np.ndarray = (codes >> 1) ^ -(codes & 1)
-    return levels.view(np.int8)
+    levels = singles.astype(np.int8) - OFFSET
+    levels[singles == ESCAPE] = overflow
+    return levels

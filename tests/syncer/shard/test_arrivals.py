@@ -16,7 +16,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.syncer.shard import arrivals
 from atoll.syncer.shard.arrivals import Arrival
-from atoll.tensors.hashing import payload_identity, range_digests
+from atoll.tensors.hashing import identity, payload_identity, range_digests
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
 
@@ -50,7 +50,7 @@ def test_in_any_cut_and_interrupted__it_is_the_same_contribution(seed: int) -> N
         looked = await arrival.check(pool)
         assert looked is not None
         assert len(looked) == len(GRID)
-        assert arrival.hash == payload_identity(DATA, GRID.cuts)
+        assert identity(each.digest for each in looked) == payload_identity(DATA, GRID.cuts)
         pool.close()
 
     asyncio.run(run())

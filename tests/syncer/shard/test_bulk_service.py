@@ -18,7 +18,7 @@ from atoll.protocol.channel import BULK_BYTES_MAX
 from atoll.protocol.codec import encode
 from atoll.protocol.messages import SessionId, Version
 from atoll.syncer.shard import bulk_service, waits
-from atoll.tensors.hashing import payload_identity, range_digests
+from atoll.tensors.hashing import identity, payload_identity, range_digests
 from tests.support.agent_rig import GRID, SESSION, SIZE, VALUES, Rig, served
 from tests.support.payloads import encoded
 
@@ -46,7 +46,7 @@ def test_pieces__in_any_order_and_some_twice__make_one_contribution(seed: int) -
         await asyncio.gather(*(send(rig, *piece) for piece in pieces))
         [(arrival, inspected)] = rig.complete
         assert len(inspected) == len(GRID)
-        assert arrival.hash == payload_identity(DATA, GRID.cuts)
+        assert identity(each.digest for each in inspected) == payload_identity(DATA, GRID.cuts)
         assert bytes(arrival.payload) == DATA
 
     served(scenario)

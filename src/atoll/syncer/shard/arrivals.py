@@ -2,7 +2,7 @@
 
 The digest and the sums of squares of a range are computed together, right after its last byte arrived. Pieces arrive in
 any order. One of them carries the *seal*: the sender's digests of all ranges. Ranges that differ are requested again.
-A quantized upload is decoded and checked once all of its code has arrived.
+A quantized upload is decoded and checked once all of its code has arrived, and its seal has the digests of that code.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from atoll.protocol.quantized import decode_range, frames_of
 from atoll.protocol.validation import WireError
 from atoll.syncer.shard.buffers import allocate
 from atoll.tensors import kernels
-from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
+from atoll.tensors.hashing import DIGEST_BYTES, Data, digest
 from atoll.tensors.ranges import Grid, Range
 from atoll.tensors.sketches import add_sketches, range_signs
 
@@ -71,15 +71,15 @@ class InspectedRange(NamedTuple):
         return all(math.isfinite(block_sum) for block_sums in self.sums for block_sum in block_sums)
 
 
-def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> InspectedRange:
-    """Compute the digest, the sums of squares and the sketch of a range."""
+def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str, frame: Data | None = None) -> InspectedRange:
+    """Compute the digest, the sums of squares and the sketch of a range. If it arrived as a `frame`, that is hashed."""
     span = grid.ranges[index]
     values = values_of(payload, grid, index, kind)
     sums = []
     for segment in span.segments:
         block_sums = kernels.squares(values[segment.start - span.start : segment.stop - span.start])
         sums.append(tuple(block_sums.tolist()))
-    range_digest = digest(payload[grid.bytes_of(index)].data)
+    range_digest = digest(payload[grid.bytes_of(index)].data if frame is None else frame)
     sketch = kernels.sketch(values) if span.trained else None
     return InspectedRange(range_digest, tuple(sums), sketch)
 
@@ -135,7 +135,6 @@ class Arrival:
     seal: bytes = b""
     """The sender's digests of all ranges; empty until they arrive."""
     complete: bool = False
-    hash: str = ""
     norms: tuple[float, ...] = ()
     """Norm of each parameter, once the upload is complete."""
     _checks: dict[int, asyncio.Future[InspectedRange]] = field(default_factory=dict)
@@ -208,8 +207,8 @@ class Arrival:
         grid = self.grid
 
         def decode(index: int, frame: memoryview) -> InspectedRange:
-            payload.data[grid.bytes_of(index)] = decode_range(frame, None, grid.ranges[index])
-            return inspect_range(payload, grid, index, self.kind)
+            decode_range(frame, None, grid.ranges[index], payload[grid.bytes_of(index)].view(np.uint16))
+            return inspect_range(payload, grid, index, self.kind, frame)
 
         try:
             frames, rest = frames_of(code.data, grid)
@@ -246,7 +245,6 @@ class Arrival:
             if self.complete:
                 self.payload = payload
                 self._decoding = None
-                self.hash = identity(digests)
                 return inspected if is_intact else ()
             self._forget(damaged_ranges)
             return None

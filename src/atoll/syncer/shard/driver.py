@@ -47,7 +47,7 @@ from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import NOTHING, FragmentValues, Published
 from atoll.syncer.shard.worker_thread import WorkerThread
-from atoll.tensors.hashing import digest_text
+from atoll.tensors.hashing import digest_text, payload_identity, range_digests
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import values_of
 
@@ -257,7 +257,7 @@ class ShardDriver:
             arrival.norms = tensor_norms(arrival.grid.ranges, inspected) if sound and finite else ()
             event = ContributionArrived(
                 key,
-                self._merger.hash_text(b"".join(result.digest for result in inspected)),
+                self._hash_of(arrival, inspected),
                 hash_ok=sound,
                 finite=finite,
                 norm=norm(tensor_norm * tensor_norm for tensor_norm in arrival.norms),
@@ -270,6 +270,14 @@ class ShardDriver:
             self._restore(self._value_requests[key.fragment], arrival.payload)
         else:
             self._dispatch(ValuesArrived(key.fragment, arrival.admission, sound=False))
+
+    def _hash_of(self, arrival: Arrival, inspected: Sequence[InspectedRange]) -> str:
+        """Return the hash of the bytes that arrived. An audit has only the decoded values, and needs their hash."""
+        digests = [result.digest for result in inspected]
+        if inspected and arrival.coded_bytes and self._audit_folder is not None:
+            assert arrival.payload is not None
+            digests = range_digests(arrival.payload.data, arrival.grid.cuts)
+        return self._merger.hash_text(b"".join(digests))
 
     # ------------------------------------------------------------ merge and serve
 
@@ -334,7 +342,7 @@ class ShardDriver:
                 arrival.announce,
                 arrival.payload.data,
                 arrival.kind,
-                arrival.hash,
+                payload_identity(arrival.payload.data, arrival.grid.cuts),
                 parameter_bytes,
                 kept_part,
             )
