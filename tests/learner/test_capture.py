@@ -7,9 +7,10 @@ from dataclasses import replace
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from atoll.learner.machine.capture import CapturePlanner, FragmentView
+from atoll.learner.machine.capture import CapturePlanner
 from atoll.learner.machine.slot_forecast import Horizon
 from atoll.protocol.config import Length, RunConfig
+from tests.support.planned_fragments import fragment_state
 
 MS = 1_000_000
 P = 8
@@ -46,8 +47,14 @@ def horizons(draw: st.DrawFn) -> Horizon:
 
 def named(at: Horizon) -> set[int]:
     """What is captured at this boundary where the link is idle and each fragment was merged in its last turn."""
-    fragments = [FragmentView(1000, True, True, 10, 10, *(CONFIG.next_slot_of(p, T) - P,) * 4) for p in range(P)]
-    return {slot for _, slot in CapturePlanner(CONFIG, at, fragments).plan([], None)}
+    last_turns = [CONFIG.next_slot_of(p, T) - P for p in range(P)]
+    fragments = [
+        fragment_state(
+            anchor_n=10, newest_n=10, newest_slot=slot, last_target_slot=slot, last_merged_slot=slot, passed_slot=slot
+        )
+        for slot in last_turns
+    ]
+    return {slot for _, slot in CapturePlanner(CONFIG, at, fragments, [1000] * P).plan([], None)}
 
 
 def early_enough_ns(at: Horizon, slot: int) -> float:

@@ -20,8 +20,8 @@ transfers per boundary instead would starve a slow learner on a fast link, whose
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 
+from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.slot_forecast import Horizon
 from atoll.protocol.config import RunConfig
 
@@ -48,40 +48,19 @@ The extra reservation helps if the previous capture was too late.
 """
 
 
-@dataclass(slots=True)
-class FragmentView:
-    """The state of one fragment, as input to the planner."""
-
-    size_bytes: int
-    settled: bool
-    """No contribution is waiting for its outcome, and no copy is running."""
-    worked: bool
-    """There is local work to send."""
-    anchor_n: int
-    """Version number of the anchor."""
-    newest_n: int
-    """Newest version number that the syncer has announced."""
-    newest_slot: int
-    """The slot that produced this newest version."""
-    last_target_slot: int
-    """Slot that the last capture targeted; 0 if it missed that slot, or if there was none."""
-    last_merged_slot: int
-    passed_slot: int
-    """Newest slot of this fragment to which this learner can no longer contribute."""
-
-    @property
-    def ready(self) -> bool:
-        """Whether the fragment may be captured."""
-        return self.settled and self.worked
-
-
 class CapturePlanner:
-    """Chooses (fragment, slot) pairs at one boundary. Each boundary gets a new planner."""
+    """Chooses (fragment, slot) pairs at one boundary. Each boundary gets a new planner.
 
-    def __init__(self, config: RunConfig, horizon: Horizon, fragments: list[FragmentView]) -> None:
+    `sizes_bytes` has the expected size of a contribution to each fragment.
+    """
+
+    def __init__(
+        self, config: RunConfig, horizon: Horizon, fragments: list[LearnerFragment], sizes_bytes: list[int]
+    ) -> None:
         self._config = config
         self._horizon = horizon
         self._fragments = fragments
+        self._sizes_bytes = sizes_bytes
         self.is_probe = False
         """Whether the planned capture only tests the link, and is expected to be late."""
 
@@ -107,37 +86,40 @@ class CapturePlanner:
         for fragment, slots in self._candidates(uplink):
             if fragment in chosen:
                 continue
-            view = self._fragments[fragment]
-            slot = self._first_reachable_slot(fragment, slots, uplink) if view.ready else None
+            state = self._fragments[fragment]
+            size_bytes = self._sizes_bytes[fragment]
+            slot = self._first_reachable_slot(fragment, slots, uplink) if state.can_capture else None
             if slot is None:
                 # If this fragment starves, keep the uplink free for it, and capture no less urgent fragment.
-                if view.settled and self._has_reserved_uplink(fragment):
+                if state.is_settled and self._has_reserved_uplink(fragment):
                     break
-            elif uplink.has_room_for(view.size_bytes) and self._is_due(view, slot, uplink):
-                uplink.enqueue_capture(view.size_bytes)
+            elif uplink.has_room_for(size_bytes) and self._is_due(fragment, slot, uplink):
+                uplink.enqueue_capture(size_bytes)
                 chosen[fragment] = slot
         if not chosen and self._horizon.probe:
             self.is_probe = True
             return self._plan_probe(uplink)
         return list(chosen.items())
 
-    def _is_due(self, view: FragmentView, slot: int, uplink: _Uplink) -> bool:
+    def _is_due(self, fragment: int, slot: int, uplink: _Uplink) -> bool:
         """Return whether to capture for a slot now, rather than at a later boundary."""
-        if self._cannot_wait(slot, uplink.arrival_ns(view.size_bytes)):
+        if self._cannot_wait(slot, uplink.arrival_ns(self._sizes_bytes[fragment])):
             return True
-        unmerged_slots = self._horizon.closed - max(view.last_merged_slot, self._horizon.joined_slot)
+        state = self._fragments[fragment]
+        unmerged_slots = self._horizon.closed - max(state.last_merged_slot, self._horizon.joined_slot)
         if unmerged_slots >= MISSED_TURNS_MAX * self._config.fragments:
             return True
         round_ns = self._config.fragments * self._horizon.slot_interval_ns
-        return uplink.transfer_ns(sum(other.size_bytes for other in self._fragments)) >= SATURATED_LOAD * round_ns
+        return uplink.transfer_ns(sum(self._sizes_bytes)) >= SATURATED_LOAD * round_ns
 
     def _first_reachable_slot(self, fragment: int, slots: list[int], uplink: _Uplink) -> int | None:
         """Return the first of `slots` in which the fragment can still be merged."""
-        view = self._fragments[fragment]
+        state = self._fragments[fragment]
+        size_bytes = self._sizes_bytes[fragment]
         for slot in slots:
-            if slot <= view.passed_slot or self._closes_before_announcement(slot):
+            if slot <= state.passed_slot or self._closes_before_announcement(slot):
                 continue
-            if self._is_anchor_fresh(fragment, slot) and self._arrives_in_time(slot, uplink, view.size_bytes):
+            if self._is_anchor_fresh(fragment, slot) and self._arrives_in_time(slot, uplink, size_bytes):
                 return slot
         return None
 
@@ -147,9 +129,9 @@ class CapturePlanner:
         Otherwise a rate that was measured while the link was down would prevent all captures and never be corrected.
         """
         for fragment, slots in self._candidates(uplink):
-            view = self._fragments[fragment]
+            state = self._fragments[fragment]
             for slot in reversed(slots[:ROUNDS_AHEAD]):
-                if view.ready and slot > view.passed_slot and self._is_anchor_fresh(fragment, slot):
+                if state.can_capture and slot > state.passed_slot and self._is_anchor_fresh(fragment, slot):
                     return [(fragment, slot)]
         return []
 
@@ -163,10 +145,10 @@ class CapturePlanner:
     def _overdue_fragments(self) -> list[int]:
         """Return fragments whose last turn passed without a mergeable capture, longest unmerged first."""
         late = []
-        for fragment, view in enumerate(self._fragments):
+        for fragment, state in enumerate(self._fragments):
             last_turn = self._config.next_slot_of(fragment, self._horizon.closed) - self._config.fragments
-            if last_turn > self._horizon.joined_slot and view.last_target_slot < last_turn:
-                late.append((view.last_merged_slot, last_turn, fragment))
+            if last_turn > self._horizon.joined_slot and state.last_target_slot < last_turn:
+                late.append((state.last_merged_slot, last_turn, fragment))
         return [fragment for _, _, fragment in sorted(late)]
 
     def _has_reserved_uplink(self, fragment: int) -> bool:
@@ -175,7 +157,7 @@ class CapturePlanner:
         Without a reservation, it could miss every round in the same way. For example, the uplink may be free only just
         after an update has overwritten the fragment's work, or only while its anchor is too old.
         """
-        waits = [self._horizon.closed - view.last_merged_slot for view in self._fragments]
+        waits = [self._horizon.closed - state.last_merged_slot for state in self._fragments]
         own_wait = waits.pop(fragment)
         waited_rounds = own_wait // self._config.fragments
         if waited_rounds < RESERVATION_ROUNDS or own_wait <= STARVATION_FACTOR * max(waits, default=own_wait):
@@ -187,7 +169,7 @@ class CapturePlanner:
         horizon = self._horizon
         slots_per_round = self._config.fragments
         round_ns = slots_per_round * horizon.slot_interval_ns
-        upload_ns = horizon.copy_ns + uplink.transfer_ns(self._fragments[fragment].size_bytes)
+        upload_ns = horizon.copy_ns + uplink.transfer_ns(self._sizes_bytes[fragment])
         upload_rounds = int(upload_ns / round_ns) if round_ns else 0
         rounds = ROUNDS_AHEAD + min(upload_rounds, self._config.stale_max)
         first = self._config.next_slot_of(fragment, horizon.closed)
@@ -200,7 +182,7 @@ class CapturePlanner:
         last = min(closed + self._config.fragments, self._horizon.last_slot)
         slots = []
         for slot in range(closed + 1, last + 1):
-            size_bytes = self._fragments[self._config.fragment_of(slot)].size_bytes
+            size_bytes = self._sizes_bytes[self._config.fragment_of(slot)]
             if not self._cannot_wait(slot, uplink.arrival_ns(size_bytes)):
                 break
             slots.append(slot)
@@ -239,11 +221,17 @@ class CapturePlanner:
         Each of the fragment's slots until then is assumed to produce a version, except those that closed over a round
         ago without an update.
         """
-        view = self._fragments[fragment]
-        last_settled_slot = max(view.newest_slot, self._horizon.closed - self._config.fragments, 0)
+        state = self._fragments[fragment]
+        assert state.anchor is not None
+        newest_n = state.anchor.n
+        newest_slot = 0
+        if state.newest is not None:
+            newest_n = max(state.newest.version.n, newest_n)
+            newest_slot = state.newest.slot
+        last_settled_slot = max(newest_slot, self._horizon.closed - self._config.fragments, 0)
         first_open_slot = self._config.next_slot_of(fragment, last_settled_slot)
         coming_versions = max(0, (slot - first_open_slot) // self._config.fragments)
-        return view.newest_n + coming_versions - view.anchor_n <= self._config.stale_max
+        return newest_n + coming_versions - state.anchor.n <= self._config.stale_max
 
     def _closes_before_announcement(self, slot: int) -> bool:
         """Return whether the slot is predicted to close before an announcement that is sent now arrives."""

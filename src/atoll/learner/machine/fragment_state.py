@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from atoll.learner.machine.capture import FragmentView
 from atoll.learner.machine.delay import LegTimes
 from atoll.learner.machine.events import ApplyMode
 from atoll.learner.machine.ledger import FragmentLedger
@@ -94,6 +93,11 @@ class LearnerFragment:
         return self.unsettled is None and not self.is_copying
 
     @property
+    def can_capture(self) -> bool:
+        """Whether the fragment is settled, and has local work to send."""
+        return self.is_settled and self.ledger.local_steps > 0
+
+    @property
     def newest_local_version(self) -> Version | None:
         """Newest version on this machine, applied or not."""
         if self.arrived is not None:
@@ -156,23 +160,3 @@ class LearnerFragment:
         self.passed_slot = max(self.passed_slot, slot)
         if was_missed:
             self.last_target_slot = 0
-
-    def view(self, size_bytes: int) -> FragmentView:
-        """Return the planner's input for a contribution of this size."""
-        assert self.anchor is not None
-        newest_n = self.anchor.n
-        newest_slot = 0
-        if self.newest is not None:
-            newest_n = max(self.newest.version.n, newest_n)
-            newest_slot = self.newest.slot
-        return FragmentView(
-            size_bytes=size_bytes,
-            settled=self.is_settled,
-            worked=self.ledger.local_steps > 0,
-            anchor_n=self.anchor.n,
-            newest_n=newest_n,
-            newest_slot=newest_slot,
-            last_target_slot=self.last_target_slot,
-            last_merged_slot=self.last_merged_slot,
-            passed_slot=self.passed_slot,
-        )

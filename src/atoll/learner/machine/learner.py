@@ -514,11 +514,8 @@ class LearnerMachine:
             copy_ns=self._outgoing.copy_ns.get(),
             may_probe=has_been_idle,
         )
-        views = [
-            fragment.view(self._outgoing.expected_bytes(index, self._link.bits))
-            for index, fragment in enumerate(self.fragments)
-        ]
-        return CapturePlanner(self._config, horizon, views)
+        sizes_bytes = [self._outgoing.expected_bytes(index, self._link.bits) for index in range(len(self.fragments))]
+        return CapturePlanner(self._config, horizon, self.fragments, sizes_bytes)
 
     def _report_if_due(self, *, is_surplus: bool) -> None:
         """Report once per slot, and at every step after the last epoch, so that the run ends without delay."""

@@ -174,8 +174,7 @@ class OutgoingContributions:
         while slot in served_slots:
             slot += 1
         index = self._config.fragment_of(slot)
-        fragment = self._fragments[index]
-        if slot > last_slot or not fragment.is_settled or not fragment.ledger.local_steps:
+        if slot > last_slot or not self._fragments[index].can_capture:
             return
         self._last_turn_step = self._ledger.steps
         self.capture(index, slot, now_ns)
