@@ -37,10 +37,6 @@ class Unsettled:
     def slot(self) -> int:
         return self.announce.slot
 
-    @property
-    def captured_step(self) -> int:
-        return self.announce.own_step
-
 
 @dataclass(frozen=True, slots=True)
 class PendingUpdate:

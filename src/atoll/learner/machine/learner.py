@@ -8,7 +8,7 @@ anyway. `waiting` names the cause of such a wait; the driver blocks until it is 
 needs no boundary: a finished capture is announced at once, and a downloaded update begins its way to the device.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import StrEnum
 from statistics import median_low
 from typing import assert_never
@@ -45,7 +45,6 @@ from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.shutdown import Shutdown, StopCost
 from atoll.learner.machine.slot_forecast import Forecast
 from atoll.learner.machine.step_clock import RECENT_STEPS, StepClock
-from atoll.method.weight_decay import StepDecay
 from atoll.policy.link_fit import LinkFit
 from atoll.protocol.config import LAST_UPLOAD_NS, SECOND_NS, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.data_messages import DataGranted
@@ -126,15 +125,6 @@ LEARNER = Table(
 )
 
 
-@dataclass(slots=True)
-class _Grant:
-    """Identifies the session, and the syncer that has last confirmed it. The fields are those of `Welcome`."""
-
-    generation: int
-    term: int = 0
-    holder: str = ""
-
-
 class LearnerMachine:
     """State machine of one session.
 
@@ -169,7 +159,10 @@ class LearnerMachine:
             for fragment, ledger in zip(layout.fragments, self.ledger.fragments, strict=True)
         ]
         self._config = config
-        self._grant = _Grant(generation)
+        self._generation = generation
+        self._term = 0
+        self._holder = ""
+        """The syncer that has last confirmed the session, with its `_term`. Both come from its `Welcome`."""
         self._is_rejoining = is_rejoining
         self._lacks_data = False
         self._reported_steps = 0
@@ -294,7 +287,7 @@ class LearnerMachine:
         held = tuple((index, version) for index, version in enumerate(versions) if version is not None)
         full = self.full_inboxes()
         free = tuple(inbox for inbox in range(self._config.inboxes) if inbox not in full)
-        return AgentHistory(self._grant.generation, held, free, self._grant.term, self._grant.holder)
+        return AgentHistory(self._generation, held, free, self._term, self._holder)
 
     def full_inboxes(self) -> list[int]:
         """Return the inboxes that hold updates which are not applied yet."""
@@ -408,9 +401,9 @@ class LearnerMachine:
                 assert_never(message)
 
     def _on_welcome(self, message: Welcome, received_ns: int) -> None:
-        assert message.generation == self._grant.generation
-        self._grant.term = message.term
-        self._grant.holder = message.holder
+        assert message.generation == self._generation
+        self._term = message.term
+        self._holder = message.holder
         self._offline.reconnect()
         self._offline.receive(message.progress, message.slot, self.ledger.steps)
         if self.state is LearnerState.JOINING:
@@ -489,7 +482,8 @@ class LearnerMachine:
     def _count_step(self, event: Stepped) -> None:
         self.ledger.step(event.tokens, event.loss)
         if event.decay:
-            self._count_decay(event.decay)
+            for fragment in self.fragments:
+                fragment.count_decay(event.decay)
         self._offline.passes += event.passes
         self._offline.has_private_data = event.private
         self._clock.end_step(self._now_ns)
@@ -497,10 +491,6 @@ class LearnerMachine:
     def _record_applied(self, event: Stepped) -> None:
         for fragment in event.applied:
             self._incoming.on_applied(fragment, self._now_ns)
-
-    def _count_decay(self, decay: StepDecay) -> None:
-        for fragment in self.fragments:
-            fragment.count_decay(decay)
 
     def _capture_planned(self) -> None:
         if self._offline.connected:

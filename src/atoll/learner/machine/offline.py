@@ -34,7 +34,8 @@ class OfflineProgress:
         self._wait_ns = wait_ns
         self._lost_at_ns: int | None = None
         self._at_end_since_ns: int | None = None
-        self._received = NO_PROGRESS
+        self.received = NO_PROGRESS
+        """The syncer's newest message."""
         self._received_at_step = 0
         self.progress = 0.0
         """Progress of the run, 0 to 1. Decreases only when the run is extended, or drops work after an outage."""
@@ -65,26 +66,21 @@ class OfflineProgress:
     @property
     def length(self) -> Length:
         """The length of the run."""
-        return self._received.length
-
-    @property
-    def received(self) -> Progress:
-        """The syncer's newest message."""
-        return self._received
+        return self.received.length
 
     @property
     def begun(self) -> bool:
         """Whether the learner may train. True while offline, because only the syncer can signal the start."""
-        return self._received.begun or not self.connected
+        return self.received.begun or not self.connected
 
     def receive(self, progress: Progress, slot: int, steps: int) -> None:
         """Record the progress that the syncer reports for a slot."""
         extended = progress.length > self.length
-        if extended or progress.adoption_slot > self._received.adoption_slot:
+        if extended or progress.adoption_slot > self.received.adoption_slot:
             self.progress = progress.done
-        if extended or progress.done > self._received.done:
+        if extended or progress.done > self.received.done:
             self._received_at_step = steps
-        self._received = progress
+        self.received = progress
         self.slot_limit = self._config.slot_limit(slot, progress.done, progress.length)
 
     def disconnect(self, now_ns: int) -> None:
@@ -131,7 +127,7 @@ class OfflineProgress:
             epochs = min(epochs, nextafter(total_epochs, 0))
         else:
             new_steps = steps - self._received_at_step
-            done = self._received.done + new_steps * self._progress_per_step()
+            done = self.received.done + new_steps * self._progress_per_step()
         self.epochs = max(self.epochs, epochs)
         self.progress = min(1.0, max(self.progress, round(done, DECIMALS)))
         if self.progress == 1 and not self.connected and self._at_end_since_ns is None:
@@ -142,8 +138,8 @@ class OfflineProgress:
         config = self._config
         can_adopt = not (self.has_private_data or config.locked or config.weighting == "paper")
         may_lose_work = can_adopt and steps - self._received_at_step >= APART_STEPS
-        if may_lose_work and not self.may_lose_work and self._received.fleet_per_step:
-            self.progress = self._received.done
+        if may_lose_work and not self.may_lose_work and self.received.fleet_per_step:
+            self.progress = self.received.done
             self._at_end_since_ns = None
         self.may_lose_work = may_lose_work
 
@@ -153,12 +149,12 @@ class OfflineProgress:
         Their tokens count when the syncer returns, so the schedule would otherwise skip a part of its decay.
         """
         if self.connected or self.may_lose_work:
-            return self._received.per_step
-        return max(self._received.per_step, self._received.fleet_per_step)
+            return self.received.per_step
+        return max(self.received.per_step, self.received.fleet_per_step)
 
     def _estimate_epochs(self) -> float:
         """Return the syncer's epoch count, plus this learner's passes that the syncer has yet to add."""
-        received = self._received
+        received = self.received
         uncounted_passes = max(0.0, self.passes - received.passes)
         if self.has_private_data and not received.slowest:
             uncounted_passes = 0.0  # With private data, only the slowest learner advances the run's epochs.

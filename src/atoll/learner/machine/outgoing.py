@@ -58,7 +58,7 @@ class OutgoingContributions:
 
     def steps_since(self, unsettled: Unsettled) -> int:
         """Return the steps since a capture."""
-        return self._ledger.steps - unsettled.captured_step
+        return self._ledger.steps - unsettled.announce.own_step
 
     def is_older_than_overlap(self, unsettled: Unsettled) -> bool:
         """Return whether a capture is `overlap` steps old, after which the synchronous modes wait for its update."""
