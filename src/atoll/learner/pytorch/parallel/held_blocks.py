@@ -14,7 +14,7 @@ from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import ModelTensors, name_order
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
-from atoll.learner.pytorch.parallel.local_tensors import LocalTensors, local_of
+from atoll.learner.pytorch.parallel.local_tensors import local_of, reshard
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames
 from atoll.learner.pytorch.parallel.placements import regions_of
 from atoll.learner.ranks.regions import Block, Region, flat_regions
@@ -23,7 +23,7 @@ from atoll.tensors.layout import CONSTANT, TensorSpec
 View = Callable[[Tensor], Tensor]
 
 
-class HeldBlocks(LocalTensors):
+class HeldBlocks(ModelTensors):
     """Maps the key of each block to its values. A block that is a whole local tensor has its name as the key."""
 
     def __init__(self, model: nn.Module, names: GlobalNames | None = None) -> None:
@@ -34,6 +34,17 @@ class HeldBlocks(LocalTensors):
         self._masters = zero.MasterWeights(model.parameters())
         self.has_masters = any(map(zero.is_managed, model.parameters()))
         self.is_trained = any(parameter.requires_grad for parameter in model.parameters())
+
+    def refresh(self) -> None:
+        """Update the list of tensors if a module has been added or removed, and reshard FSDP2 parameters."""
+        for module in self._sharded:
+            module.reshard()
+        super().refresh()
+
+    def reload(self) -> None:
+        """Update the list of tensors from the model's modules."""
+        self._sharded = reshard(self._model)
+        super().reload()
 
     def whole_spec(self, local: TensorSpec) -> TensorSpec:
         """Return the tensor of the whole model that a local one belongs to."""
@@ -77,14 +88,20 @@ class HeldBlocks(LocalTensors):
 
     def tensor(self, local: str) -> Tensor:
         """Return a tensor as the script and its optimizer see it."""
-        return ModelTensors.__getitem__(self, local)
+        return super().__getitem__(local)
 
     def several(self, specs: tuple[TensorSpec, ...]) -> list[Tensor | None]:
-        return [self.get(spec.name) for spec in specs] if self._parts else super().several(specs)
+        """Like ModelTensors.several, with this rank's values of each block."""
+        if self._parts:
+            return [self.get(spec.name) for spec in specs]
+        whole = super().several(specs)
+        if set(map(type, whole)) == {nn.Parameter}:
+            return whole
+        return [None if tensor is None else local_of(tensor) for tensor in whole]
 
     def __getitem__(self, key: str) -> Tensor:
         if key not in self._parts:
-            return super().__getitem__(key)
+            return local_of(self.tensor(key))
         local, view = self._parts[key]
         tensor = self.tensor(local)
         values = self._masters[tensor] if zero.is_managed(tensor) else local_of(tensor).detach()

@@ -5,9 +5,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from atoll.learner.pytorch.names import ModelTensors
-from atoll.tensors.layout import TensorSpec
-
 
 def local_of(tensor: Tensor) -> Tensor:
     """Return the values that this process holds: a DTensor's local part (same memory), or the tensor itself."""
@@ -31,28 +28,3 @@ def reshard(model: nn.Module) -> list[Any]:
     for module in sharded:
         module.reshard()
     return sharded
-
-
-class LocalTensors(ModelTensors):
-    """Like ModelTensors, with the local part of each tensor."""
-
-    def refresh(self) -> None:
-        """Update the list of tensors if a module has been added or removed, and reshard FSDP2 parameters."""
-        for module in self._sharded:
-            module.reshard()
-        super().refresh()
-
-    def reload(self) -> None:
-        """Update the list of tensors from the model's modules."""
-        self._sharded = reshard(self._model)
-        super().reload()
-
-    def several(self, specs: tuple[TensorSpec, ...]) -> list[Tensor | None]:
-        """Like ModelTensors.several, with the local part of each tensor."""
-        whole = super().several(specs)
-        if set(map(type, whole)) == {nn.Parameter}:
-            return whole
-        return [None if tensor is None else local_of(tensor) for tensor in whole]
-
-    def __getitem__(self, name: str) -> Tensor:
-        return local_of(super().__getitem__(name))
