@@ -21,7 +21,7 @@ class JaxJob(Job):
     """
 
     def __init__(self, title: str) -> None:
-        super().__init__(title, os.environ["ATOLL_NAME"])
+        super().__init__(title, os.environ["ATOLL_NAME"], jax.process_index, all_gather)
 
     def join(
         self,
@@ -43,9 +43,3 @@ class JaxJob(Job):
         program = self._begin_join(steps, tokenizer, settings, like, folder)
         learner, run_params = program.join(atoll.jax.join, params, **arguments)
         return learner, run_params
-
-    def _rank(self) -> int:
-        return int(jax.process_index())
-
-    def _all_gather(self, data: bytes) -> list[bytes]:
-        return all_gather(data)

@@ -1,32 +1,36 @@
 """The steps that every pretraining program must take as a learner, in any framework."""
 
 import os
-from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from atoll.common.script_state import own_folder, shares_data
 from atoll.errors import ConfigError
 from atoll.learner.checkpoint_folders import run_folder, sibling_folder
-from atoll.learner.recipe_share import BatchShare, ConfigRecipe, fetch_options, fetch_share
+from atoll.learner.recipe_share import AllGather, BatchShare, ConfigRecipe, fetch_options, fetch_share
 from atoll.method.batch_share import SiteBatch
 from atoll.plan.model_settings import HINT, VALUE_LENGTH_MAX
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name
 from atoll.protocol.config import Length
 
 
-class Job(ABC):
-    """One training of a program as a learner. Create it, and call its methods, on all ranks."""
+class Job:
+    """One training of a program as a learner. Create it, and call its methods, on all ranks.
+
+    `rank` returns the number of this process among the site's, whose ranks may connect only later.
+    """
 
     has_begun: ClassVar[bool] = False
     """Whether this process has a job. If so, the hook tolerates a few steps of an optimizer before the join."""
 
-    def __init__(self, title: str, name: str) -> None:
+    def __init__(self, title: str, name: str, rank: Callable[[], int], all_gather: AllGather) -> None:
         Job.has_begun = True
         name_tracker_runs(name)
         self.name = name
         """Name of this learner in the run."""
         self._title = title
+        self._rank = rank
+        self._all_gather = all_gather
         self._share: BatchShare | None = None
         self._has_joined = False
         self._parent_folder: str | None = None
@@ -132,11 +136,3 @@ class Job(ABC):
             announces=self._rank() == 0,
             folder=folder,
         )
-
-    @abstractmethod
-    def _rank(self) -> int:
-        """Return the number of this process among the site's."""
-
-    @abstractmethod
-    def _all_gather(self, data: bytes) -> list[bytes]:
-        """Return the data of every rank, in order."""

@@ -7,8 +7,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, cast
 
-import torch
-
 import atoll
 from atoll.errors import ConfigError
 from atoll.learner.initial_weights import declare_weights
@@ -16,7 +14,14 @@ from atoll.learner.pytorch.api import Learner
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.plugin.attach import record_training_done
 from atoll.plugin.job import Job
-from atoll.plugin.trainers import ParentCheckpoint, all_gather, learner_name, mark_checkpoint_on_failure, resumable
+from atoll.plugin.trainers import (
+    ParentCheckpoint,
+    all_gather,
+    learner_name,
+    mark_checkpoint_on_failure,
+    process_rank,
+    resumable,
+)
 from atoll.protocol.initial_weights import InitialWeights
 
 
@@ -31,7 +36,7 @@ class TorchJob(Job):
     """
 
     def __init__(self, title: str) -> None:
-        super().__init__(title, learner_name(None))
+        super().__init__(title, learner_name(None), process_rank, all_gather)
         self._learner: Learner | None = None
         self._is_entered = False
         self._resumed: str | os.PathLike[str] | None = None
@@ -147,9 +152,3 @@ class TorchJob(Job):
         batches = cast(Generator[Any], self._learner.batches(loader, by=self._learner.divide_by))
         self._cleanup.callback(batches.close)
         return batches
-
-    def _rank(self) -> int:
-        return int(torch.distributed.get_rank()) if torch.distributed.is_initialized() else 0
-
-    def _all_gather(self, data: bytes) -> list[bytes]:
-        return all_gather(data)

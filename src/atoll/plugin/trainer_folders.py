@@ -4,12 +4,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
-
 from atoll.learner.recipe_share import fetch_options
 from atoll.plugin.attach import has_trained
 from atoll.plugin.program import expected_run
-from atoll.plugin.trainers import all_gather, highest, run_of
+from atoll.plugin.trainers import all_gather, highest, process_rank, run_of
 
 
 class ForkFolders(NamedTuple):
@@ -43,8 +41,7 @@ def fork_folders(folder: Path, given: Mapping[str, Any]) -> ForkFolders | None:
     if is_done:  # Such a trainer only evaluates or exports. A fork's training has created its subfolder.
         has_subfolder = run_id != "" and (folder / run_id).is_dir()
         return ForkFolders(run_id=run_id, usual=folder, parent_run_id=owner) if has_subfolder else None
-    rank = torch.distributed.get_rank() if torch.distributed.is_initialized() else 0
-    options = fetch_options(rank, all_gather, given.get("address"))
+    options = fetch_options(process_rank(), all_gather, given.get("address"))
     if not options.parent_run_id or owner == options.run_id:
         return None
     return ForkFolders(run_id=options.run_id, usual=folder, parent_run_id=options.parent_run_id)

@@ -13,7 +13,7 @@ from atoll.common.script_state import shares_data
 from atoll.learner.pytorch.data.replay import global_seed
 from atoll.learner.pytorch.parallel.parallelism import place_in
 from atoll.learner.recipe_share import fetch_options
-from atoll.plugin.trainers import all_gather, batch_size, highest
+from atoll.plugin.trainers import all_gather, batch_size, highest, process_rank
 from atoll.protocol.ticket import is_off
 
 MEASURED_BATCHES = 8
@@ -48,8 +48,7 @@ def fetch_trainer_recipe(loader: Iterable[Any], accumulation: int, given: Mappin
     """
     if is_off() or not shares_data() or given.get("shared") is False:
         return None
-    rank = place_in("process_group", None).rank
-    options = fetch_options(rank, all_gather, given.get("address"), given.get("timeout_s"))
+    options = fetch_options(process_rank(), all_gather, given.get("address"), given.get("timeout_s"))
     if not options.divides or not options.batch_tokens:
         return None
     return TrainerRecipe(accumulation, *_measure(loader))

@@ -44,12 +44,9 @@ def learner_name(given: str | None) -> str:
     name = given or os.environ.get("ATOLL_NAME")
     if name:
         return name
-    if not torch.distributed.is_initialized():
-        return process_name()
-    name = process_name() if torch.distributed.get_rank() == 0 else ""
-    padded = torch.tensor(list(name.ljust(NAME_LENGTH_MAX).encode()), device=collective_device(None, None))
-    torch.distributed.broadcast(padded, 0)
-    return bytes(padded.tolist()).decode().strip()
+    own_name = process_name() if process_rank() == 0 else ""
+    first_name, *_ = all_gather(own_name.ljust(NAME_LENGTH_MAX).encode())
+    return first_name.decode().strip()
 
 
 @contextlib.contextmanager
@@ -177,6 +174,11 @@ def resumable(checkpoint: Any) -> Any:
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
     _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint, extra=NOT_ON_THE_TAPE)
     return None
+
+
+def process_rank() -> int:
+    """Return the rank of this process; 0 without a process group."""
+    return int(torch.distributed.get_rank()) if torch.distributed.is_initialized() else 0
 
 
 def all_gather(data: bytes) -> list[bytes]:
