@@ -37,7 +37,7 @@ def should_attach() -> bool:
     if not is_wanted():
         return False
     if has_trained():
-        number = training_calls_done() + 2
+        number = own_record().training_calls_done + 2
         raise ConfigError(
             "the command trains a second time, but only one call can join a run; give each its own `atoll run`, or "
             f"start a new run with `--stage N` to share only the N-th training (this is number {number})"
@@ -52,14 +52,9 @@ def has_trained() -> bool:
     return os.getpid() in _trained_in or own_record().is_run_over
 
 
-def training_calls_done() -> int:
-    """Return how often the command has trained without joining, in any of its processes."""
-    return own_record().training_calls_done
-
-
 def early_call() -> int | None:
     """Return the number of the next training call if it precedes the one that `--stage` selects; otherwise None."""
-    number = training_calls_done() + 1
+    number = own_record().training_calls_done + 1
     selected = int(os.environ.get(ATTACH) or 1)
     return number if number < selected else None
 
