@@ -328,15 +328,9 @@ class RankSocket:
         return body
 
     def _read(self, size: int) -> bytes:
-        try:
-            data = self.sock.recv(size, socket.MSG_WAITALL) if size else b""
-        except OSError as error:
-            raise LinkLostError(str(error)) from error
-        if len(data) == size:
-            return data
-        rest = bytearray(size - len(data))
-        self.receive_into(rest)
-        return data + rest
+        data = bytearray(size)
+        self.receive_into(data)
+        return bytes(data)
 
     def close(self) -> None:
         """Close the socket, which wakes both sides."""
