@@ -8,6 +8,8 @@ import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
+import psutil
+
 from atoll.errors import ConfigError, DataUnreachableError
 from atoll.learner.api import running_learners
 from atoll.learner.data.feed import Feed
@@ -56,16 +58,8 @@ class Inputs:
         """Fetch a late lease. A worker leaves that to its rank, but does not wait for one that was killed."""
         if os.getpid() == self._pid:
             self._serve_readers()
-        elif not _is_running(self._pid):
+        elif not psutil.pid_exists(self._pid):
             feed.is_closed = True
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except OSError:
-        return False
-    return True
 
 
 @runtime_checkable
