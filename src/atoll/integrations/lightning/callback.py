@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import atoll
 from atoll.common.script_state import own_folder, shares_data
@@ -479,12 +480,8 @@ def _select_requeue_checkpoint(
     """Call Lightning's `select`, and let it search `folder` for a checkpoint of a requeued job."""
     if wanted not in (None, "hpc"):
         return select(stage, wanted, **kwargs)
-    root_dir = trainer._default_root_dir
-    trainer._default_root_dir = folder
-    try:
+    with patch.object(trainer, "_default_root_dir", folder):
         found = select(stage, wanted, **kwargs)
-    finally:
-        trainer._default_root_dir = root_dir
     if stage == "fit" and found is None and trainer._checkpoint_connector._hpc_resume_path:
         # A learner that would have resumed a checkpoint without Atoll must not start the run from random weights.
         hidden = select(stage, wanted, **kwargs)
