@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from atoll.common.files.bucket import poll_s
-from atoll.common.limits import COUNT_MAX
 from atoll.common.script_events import RETRY_S
 from atoll.common.stdio import exiting_on_signals, warn
 from atoll.common.units import duration
@@ -137,7 +136,7 @@ class NewPlan:
         """Return the paused run. Raises RunError if its syncer has crashed, because sites may hold a newer model."""
         location = self.run.location
         idle_run = self.run.idle()
-        committed = load_past(self.run.tape, COUNT_MAX).snapshot.committed
+        committed = load_past(self.run.tape).snapshot.committed
         newest = committed.ancestors()[-1]
         if committed.merges_since(newest):
             raise RunError(

@@ -5,7 +5,6 @@ from dataclasses import replace
 from operator import attrgetter
 
 from atoll.common.files.bucket import Location
-from atoll.common.limits import COUNT_MAX
 from atoll.control.stored_run import StoredRun
 from atoll.errors import ConfigError, RunError
 from atoll.monitor.display.run_end import refresh_summary
@@ -22,7 +21,7 @@ from atoll.tensors.hashing import whole_hash
 
 def checkpoints_of(run: Location, *, until_damage: bool = False) -> list[Checkpoint]:
     """Return the checkpoints of the tape and the best one, by slot, each with its own evaluation."""
-    on_tape = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=until_damage).snapshot.committed.checkpoints
+    on_tape = load_past(run / TAPE_FOLDER, until_damage=until_damage).snapshot.committed.checkpoints
     loss_by_hash = {result.hash: result.loss for result in read_evals(run)}
     checkpoints = []
     for checkpoint in on_tape:

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from atoll.common.files.bucket import Location, poll_s
-from atoll.common.limits import COUNT_MAX
 from atoll.common.wait_notice import reporting_wait
 from atoll.control.following import ModelRequest, Reading, RunActivity
 from atoll.errors import RunError
@@ -64,11 +63,11 @@ class StoredRun:
 
     def ancestors(self) -> list[Checkpoint]:
         """Return the checkpoints from which the present model descends, oldest first."""
-        return load_past(self.tape, COUNT_MAX, until_damage=True).snapshot.committed.ancestors()
+        return load_past(self.tape, until_damage=True).snapshot.committed.ancestors()
 
     def has_waiting_sites(self) -> bool:
         """Return whether sites may be waiting in a pause. Even after `atoll resume`, only a syncer releases them."""
-        sessions = load_past(self.tape, COUNT_MAX).snapshot.run_state().sessions
+        sessions = load_past(self.tape).snapshot.run_state().sessions
         return is_paused(self.location) or any(session.reason.code is ReasonCode.PAUSED for session in sessions)
 
     def has_syncer(self) -> bool:

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from atoll.common.files.bucket import Location
-from atoll.common.limits import COUNT_MAX
 from atoll.common.stdio import warn
 from atoll.common.units import count
 from atoll.monitor.analysis.diagnostics import summary_findings
@@ -45,7 +44,7 @@ def close_run(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str,
 
 def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
-    past = load_past(run_dir / TAPE_FOLDER, COUNT_MAX)
+    past = load_past(run_dir / TAPE_FOLDER)
     is_paused = past.snapshot.timeline.phase != Phase.OVER
     whole = _read_whole_view(run_dir, is_paused=is_paused)
     if whole is not None:

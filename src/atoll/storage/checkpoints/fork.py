@@ -10,7 +10,6 @@ from contextlib import closing
 
 from atoll.common.files.atomic_files import create_exclusively, is_vacant, remove_tree, write_atomic
 from atoll.common.files.bucket import Location
-from atoll.common.limits import COUNT_MAX
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
@@ -67,7 +66,7 @@ class Fork:
             copy = self._copy(target)
         finally:
             self._check_not_overtaken()
-        snapshot = load_past(self._parent / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot
+        snapshot = load_past(self._parent / TAPE_FOLDER, until_damage=True).snapshot
         reopening = Reopening(snapshot, copy, self._config, FIRST_TERM, now_ns=0)
         config = reopening.fork_config(self._new.run_id)
         layout = self._layout.with_extra(target.plan.model_settings)

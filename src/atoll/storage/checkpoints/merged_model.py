@@ -15,7 +15,6 @@ from typing import NamedTuple
 from safetensors import SafetensorError
 
 from atoll.common.files.bucket import Location
-from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
@@ -91,7 +90,7 @@ class MergedReader:
         return self.is_inactive and self._load_past().snapshot.run_state().phase == Phase.OVER
 
     def _load_past(self) -> Past:
-        return load_past(self._path / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+        return load_past(self._path / TAPE_FOLDER, until_damage=True)
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints that lead to the run's model, oldest first, according to the tape as it is now."""

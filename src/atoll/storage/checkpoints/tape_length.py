@@ -8,7 +8,6 @@ import msgspec
 
 from atoll.common.files.bucket import Location
 from atoll.common.files.json_files import decode_json
-from atoll.common.limits import COUNT_MAX
 from atoll.errors import RunError
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER, MODEL_FOLDER, TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
@@ -55,7 +54,7 @@ def _is_behind_model(run: Location) -> bool:
     saved = saved_versions(run / MODEL_FOLDER)
     if not saved:
         return False
-    past = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+    past = load_past(run / TAPE_FOLDER, until_damage=True)
     if past.damage is not None:  # Its readers report that more precisely.
         return False
     committed = [fragment.version for fragment in past.snapshot.committed.model()]

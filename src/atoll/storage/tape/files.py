@@ -23,6 +23,7 @@ import msgspec
 from atoll.common.files.atomic_files import QUIET_S, is_locked, sync_directory, try_lock, write_all, write_atomic
 from atoll.common.files.bucket import BucketPath, Location, local_folder
 from atoll.common.files.json_files import decode_json
+from atoll.common.limits import COUNT_MAX
 from atoll.common.version import __version__
 from atoll.errors import DamagedError, RunError
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER, check_version
@@ -394,7 +395,7 @@ class Past(NamedTuple):
     """Reason why later lines cannot be read; None if the tape is intact."""
 
 
-def load_past(folder: Location, steps_max: int, *, until_damage: bool = False) -> Past:
+def load_past(folder: Location, steps_max: int = COUNT_MAX, *, until_damage: bool = False) -> Past:
     """Read a tape from its newest head on.
 
     Args:

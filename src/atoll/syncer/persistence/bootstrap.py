@@ -10,7 +10,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 from atoll.common.files.bucket import BucketPath, Location
-from atoll.common.limits import COUNT_MAX
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
@@ -83,13 +82,13 @@ def resumed_run(path: Location) -> Opened | None:
 
 def present_plan(path: Location) -> Plan:
     """Return a run's plan; NO_PLAN before its first join. Raises RunError if a newer version has written its tape."""
-    return load_past(path / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot.run_state().plan
+    return load_past(path / TAPE_FOLDER, until_damage=True).snapshot.run_state().plan
 
 
 def present_config(path: Location) -> RunConfig | None:
     """Return a run's settings, with all changes; None until a learner has joined."""
     opened = resumed_run(path)
-    past = load_past(path / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+    past = load_past(path / TAPE_FOLDER, until_damage=True)
     if opened is None or not past.lines:
         return None
     return with_changes(opened.config, past.snapshot.run_state().changes)
@@ -97,7 +96,7 @@ def present_config(path: Location) -> RunConfig | None:
 
 def has_model(path: Location) -> bool:
     """Return whether a run's first model is on its tape."""
-    return bool(load_past(path / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot.committed.model())
+    return bool(load_past(path / TAPE_FOLDER, until_damage=True).snapshot.committed.model())
 
 
 def versions() -> dict[str, str]:

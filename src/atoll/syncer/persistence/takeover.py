@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from atoll.common.files.atomic_files import QUIET_S, is_locked
 from atoll.common.files.bucket import Location, local_folder, poll_s
-from atoll.common.limits import COUNT_MAX
 from atoll.common.wait_notice import logging_wait
 from atoll.errors import FencedError, RunError
 from atoll.protocol.ticket import is_over as is_ticket_over
@@ -79,7 +78,7 @@ def is_run_over(run: Location) -> bool:
     Raises RunError if its tape cannot tell, because that is damaged.
     """
     check_tape_length(run)
-    past = load_past(run / TAPE_FOLDER, COUNT_MAX)
+    past = load_past(run / TAPE_FOLDER)
     if not past.lines:  # `atoll stop` may have come before the first learner.
         return is_ticket_over(run)
     return past.snapshot.run_state().phase == Phase.OVER

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from atoll.common.files.bucket import is_unreachable
-from atoll.common.limits import COUNT_MAX
 from atoll.errors import RunError
 from atoll.monitor.remote.remote_status import NO_STATUS_YET, public_status
 from atoll.monitor.view.overview import Overview
@@ -95,7 +94,7 @@ class Listener:
         host, port = self.address()
         identity = await asyncio.to_thread(identity_of, run)
         address = await asyncio.to_thread(given_address, self._options, run)
-        past = await asyncio.to_thread(load_past, run / TAPE_FOLDER, COUNT_MAX)
+        past = await asyncio.to_thread(load_past, run / TAPE_FOLDER)
         recipe_options = await asyncio.to_thread(recipe_options_for, self._options)
         desk = ReviewDesk(run, recipe_options, self._reviews_seen_ns)
         await desk.poll()
