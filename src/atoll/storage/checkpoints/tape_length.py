@@ -7,7 +7,7 @@ records its length beside the checkpoints, after it has committed one, and when 
 import msgspec
 
 from atoll.common.files.bucket import Location
-from atoll.common.files.json_files import decode_json
+from atoll.common.files.json_files import read_json
 from atoll.errors import RunError
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER, MODEL_FOLDER, TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
@@ -43,8 +43,7 @@ def _is_cut(run: Location) -> bool:
 
 def _read_length(run: Location) -> TapeFile | None:
     try:
-        with (run / CHECKPOINTS_FOLDER / LENGTH_FILE).open("rb") as file:
-            return decode_json(file.read(FILE_BYTES_MAX), TapeFile)
+        return read_json(run / CHECKPOINTS_FOLDER / LENGTH_FILE, TapeFile, FILE_BYTES_MAX)
     except FileNotFoundError, NotADirectoryError, msgspec.DecodeError:
         return None
 

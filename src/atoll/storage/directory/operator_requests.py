@@ -14,7 +14,7 @@ import msgspec
 
 from atoll.common.files.atomic_files import create_exclusively, write_atomic
 from atoll.common.files.bucket import Location
-from atoll.common.files.json_files import decode_json
+from atoll.common.files.json_files import read_json
 from atoll.errors import RunError
 from atoll.storage.directory.plan_review import close_review, read_review
 
@@ -94,8 +94,7 @@ def pending_request(run_dir: Location) -> OperatorRequest | None:
     """Return the pending request, or None. An unreadable one is removed."""
     _refresh_names(run_dir)
     try:
-        with (run_dir / REQUEST_FILE).open("rb") as file:
-            return decode_json(file.read(REQUEST_BYTES_MAX), OperatorRequest)
+        return read_json(run_dir / REQUEST_FILE, OperatorRequest, REQUEST_BYTES_MAX)
     except FileNotFoundError, BlockingIOError:  # BlockingIOError: the store is unreachable
         return None
     except OSError, msgspec.DecodeError:

@@ -11,7 +11,7 @@ import msgspec
 
 from atoll.common.files.atomic_files import remove_tree, write_atomic
 from atoll.common.files.bucket import Location
-from atoll.common.files.json_files import decode_json
+from atoll.common.files.json_files import read_json
 from atoll.protocol.plan import PlanOptions, Proposal
 
 REVIEW_FOLDER = "review"
@@ -64,7 +64,7 @@ def close_review(run: Location) -> None:
 def read_review(run: Location) -> Review | None:
     """Return the open review, if there is one. Raises OSError."""
     try:
-        review = decode_json(_read(run / REVIEW_FOLDER / REVIEW_FILE), Review)
+        review = read_json(run / REVIEW_FOLDER / REVIEW_FILE, Review, FILE_BYTES_MAX)
     except FileNotFoundError, NotADirectoryError, msgspec.DecodeError:
         return None
     return review if abs(time.time() - review.renewed_s) < LIFETIME_S else None
@@ -104,12 +104,7 @@ def read_proposals(run: Location, review: Review) -> dict[str, Proposal]:
         for file in (run / REVIEW_FOLDER).iterdir():
             if file.name.endswith(PROPOSAL_SUFFIX):
                 with contextlib.suppress(msgspec.DecodeError):
-                    answer = decode_json(_read(file), _Answer)
+                    answer = read_json(file, _Answer, FILE_BYTES_MAX)
                     if answer.review == review.name:
                         proposals[file.name.removesuffix(PROPOSAL_SUFFIX)] = answer.proposal
     return dict(sorted(proposals.items()))
-
-
-def _read(file: Location) -> bytes:
-    with file.open("rb") as stream:
-        return stream.read(FILE_BYTES_MAX)
