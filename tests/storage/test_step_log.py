@@ -6,6 +6,7 @@ import errno
 import json
 import logging
 import os
+from contextlib import closing
 
 import pytest
 
@@ -36,11 +37,11 @@ def numbers(path) -> list[int]:
 
 def test_step_log__rows_wait_for_room_and_no_line_is_torn(tmp_path, monkeypatch, caplog):
     path = tmp_path / "steps" / "a-1.jsonl"
-    with caplog.at_level(logging.WARNING, "atoll"), StepLog(path) as log:
+    with caplog.at_level(logging.WARNING, "atoll"), closing(StepLog(path)) as log:
         log.write(1, 10, 0.5)
         disk = Disk(monkeypatch, memory=20)
         for step in (2, 3, 4):
-            log.write(step, 10, 0.5, all_reduce_ns=7)
+            log.write(step, 10, 0.5)
             assert numbers(path) == [1]
         disk.memory = 10**6
         log.write(5, 10, 0.5)
@@ -90,7 +91,7 @@ def test_step_log__a_place_that_can_never_be_is_refused_in_one_line(tmp_path):
 def test_step_log__one_of_another_run_is_kept_aside_and_it_is_said(tmp_path, caplog):
     path = tmp_path / "a-1.jsonl"
     for step in (1, 2, 3):
-        with StepLog(path) as log:
+        with closing(StepLog(path)) as log:
             log.write(step, 10, 0.5)
     kept = [numbers(tmp_path / name) for name in ("a-1.jsonl.1", "a-1.jsonl.2", "a-1.jsonl")]
     assert kept == [[1], [2], [3]]

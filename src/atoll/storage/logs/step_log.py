@@ -12,8 +12,6 @@ import os
 import time
 from collections import deque
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
 from atoll.common.files.atomic_files import TRANSIENT_ERRORS, write_all
 from atoll.errors import ConfigError, RunError, check_local
@@ -23,11 +21,6 @@ ROWS_MAX = 200_000
 CLOSE_WAIT_S = 5.0
 
 _logger = logging.getLogger("atoll")
-
-
-def step_log_path(folder: Path, name: str, generation: int) -> Path:
-    """Return `<folder>/<name>-<generation>.jsonl`. The audit looks for it in `steps/` of the run's directory."""
-    return folder / f"{name}-{generation}.jsonl"
 
 
 class StepLog:
@@ -53,9 +46,9 @@ class StepLog:
                 raise RunError(f"step log {path} cannot be written: {why}; choose another") from error
             self._warn(error)
 
-    def write(self, step: int, tokens: int, loss: float, **more: int) -> None:
+    def write(self, step: int, tokens: int, loss: float) -> None:
         """Add a row. Call it before reporting the step, so that every reported step has a row even after a crash."""
-        row = {"step": step, "tokens": tokens, "loss": loss, "t_ns": time.monotonic_ns(), **more}
+        row = {"step": step, "tokens": tokens, "loss": loss, "t_ns": time.monotonic_ns()}
         if len(self._waiting) < ROWS_MAX:
             self._waiting.append(json.dumps(row).encode() + b"\n")
         else:
@@ -78,12 +71,6 @@ class StepLog:
         if self.lost:
             _logger.warning("%d rows of step log %s are lost: the disk was full or failed", self.lost, self._path)
             self.lost = 0
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self.close()
 
     def _open(self) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -151,7 +138,10 @@ def check_folder(folder: object) -> Path | None:
 
 
 class SessionLogs:
-    """Writes one step log per session of a learner. Without a `folder`, it does nothing."""
+    """Writes one step log per session of a learner. Without a `folder`, it does nothing.
+
+    A log is `<folder>/<name>-<generation>.jsonl`. The audit looks for it in `steps/` of the run's directory.
+    """
 
     def __init__(self, folder: Path | None, name: str) -> None:
         self._folder = folder
@@ -168,7 +158,7 @@ class SessionLogs:
         self._sessions += 1
         self._step = 0
         try:
-            self._log = StepLog(step_log_path(self._folder, self._name, generation))
+            self._log = StepLog(self._folder / f"{self._name}-{generation}.jsonl")
         except RunError as error:
             if self._sessions == 1:
                 raise
