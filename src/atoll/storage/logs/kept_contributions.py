@@ -12,6 +12,7 @@ The files are written atomically, but not synced. So after a power failure, an a
 """
 
 from collections.abc import Mapping
+from contextlib import closing
 from typing import NamedTuple
 
 import msgspec
@@ -95,7 +96,10 @@ def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Ma
         dtype, width = TYPES[kind]
         entries[name] = TensorEntry(dtype, (len(data) // width,), len(data))
     metadata_bytes = 2 * sum(len(text) for text in metadata.values())  # Escaping can double the length of a text.
-    with replacing(path, sync=False) as temporary_path, TensorFile(temporary_path, entries, metadata_bytes) as file:
+    with (
+        replacing(path, sync=False) as temporary_path,
+        closing(TensorFile(temporary_path, entries, metadata_bytes)) as file,
+    ):
         for name, (_, data) in tensors.items():
             file.write(name, data)
         file.finish(metadata, sync=False)

@@ -6,7 +6,7 @@ files take its place in the same folder.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -90,7 +90,7 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
     metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
     with _replacing_model(file, numbered_names) as temporary_paths, ExitStack() as stack:
         files = {
-            name: stack.enter_context(TensorFile(temporary_paths[name], entries, metadata_bytes))
+            name: stack.enter_context(closing(TensorFile(temporary_paths[name], entries, metadata_bytes)))
             for name, entries in entries_by_file.items()
         }
         if is_split:

@@ -8,7 +8,6 @@ import os
 from collections.abc import Mapping
 from math import ceil
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -92,13 +91,9 @@ class TensorFile:
             self.close()
             raise
 
-    def start_of(self, name: str) -> int:
-        """Return the offset of a tensor in the file."""
-        return self._data_start + self._offsets[name]
-
     def write(self, name: str, data: Data, offset: int = 0) -> None:
         """Write bytes of a tensor, starting at `offset` within it. Raises OSError if the disk is full."""
-        write_at(self._fd, data, self.start_of(name) + offset)
+        write_at(self._fd, data, self._data_start + self._offsets[name] + offset)
 
     def finish(self, metadata: Mapping[str, str], *, sync: bool = True) -> None:
         """Write the header, then sync the file. Can be retried after OSError."""
@@ -113,11 +108,3 @@ class TensorFile:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
-
-    def __enter__(self) -> TensorFile:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
