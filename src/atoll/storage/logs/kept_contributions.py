@@ -35,13 +35,14 @@ class KeptPart(NamedTuple):
     """Value ranges within the fragment: (start, stop)."""
 
 
-def _file_name(stem: str, part: KeptPart | None) -> str:
-    return f"{stem}.safetensors" if part is None else f"{stem}.{part.shard}.safetensors"
+def _path_of(directory: Location, slot: int, stem: str, part: KeptPart | None) -> Location:
+    name = f"{stem}.safetensors" if part is None else f"{stem}.{part.shard}.safetensors"
+    return directory / f"slot-{slot:08d}" / name
 
 
 def contribution_path(directory: Location, slot: int, key: ContributionId, part: KeptPart | None = None) -> Location:
     """Return the path of a contribution. Its name is safe: common/limits.py allows only A-Za-z0-9._@- in names."""
-    return directory / f"slot-{slot:08d}" / _file_name(f"{key.session.name}-{key.session.generation}-{key.seq}", part)
+    return _path_of(directory, slot, f"{key.session.name}-{key.session.generation}-{key.seq}", part)
 
 
 def keep_contribution(
@@ -67,7 +68,6 @@ def keep_contribution(
         part: This shard's part of the fragment, if the run has several shards.
     """
     path = contribution_path(directory, announce.slot, key, part)
-    path.parent.mkdir(exist_ok=True)
     tensors = {"sent": (kind, payload[:trained_bytes])}
     if len(payload) > trained_bytes:
         tensors["buffers"] = ("fp32", payload[trained_bytes:])
@@ -78,8 +78,7 @@ def keep_contribution(
 
 def keep_delta(directory: Location, slot: int, term: int, delta: np.ndarray, part: KeptPart | None = None) -> None:
     """Write the orthogonalized delta of a merge, in fp32."""
-    path = directory / f"slot-{slot:08d}" / _file_name(f"orthogonalized-{term}", part)
-    path.parent.mkdir(exist_ok=True)
+    path = _path_of(directory, slot, f"orthogonalized-{term}", part)
     metadata = {"orthogonalized": msgspec.json.encode({"values": _value_ranges(part)}).decode()}
     _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata)
 
@@ -91,6 +90,7 @@ def _value_ranges(part: KeptPart | None) -> tuple[tuple[int, int], ...]:
 
 def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Mapping[str, str]) -> None:
     """Write flat tensors, given as name -> (kind, bytes)."""
+    path.parent.mkdir(exist_ok=True)
     entries = {}
     for name, (kind, data) in tensors.items():
         dtype, width = TYPES[kind]
@@ -109,7 +109,6 @@ def keep_base(
     directory: Location, slot: int, term: int, theta: np.ndarray, momentum: np.ndarray, part: KeptPart | None = None
 ) -> None:
     """Write the state from which a merge started, in fp32."""
-    path = directory / f"slot-{slot:08d}" / _file_name(f"base-{term}", part)
-    path.parent.mkdir(exist_ok=True)
+    path = _path_of(directory, slot, f"base-{term}", part)
     tensors = {"theta": ("fp32", theta.data.cast("B")), "momentum": ("fp32", momentum.data.cast("B"))}
     _write(path, tensors, {"base": msgspec.json.encode({"values": _value_ranges(part)}).decode()})
