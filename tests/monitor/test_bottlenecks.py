@@ -9,10 +9,11 @@ import pytest
 
 from atoll.monitor.analysis.bottlenecks import bottlenecks
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.page_data import page_data
 from atoll.monitor.display.run_end import closing_lines
 from simulator.specs import MS, LearnerSpec, S
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of, world
 
 NEED = 400_000 / 2.4

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.console import Console, JsonConsole, LiveConsole, OutputOptions, console_for
 from atoll.monitor.display.run_end import closing_lines
 from atoll.storage.tape.records import NoticeLine, Record
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of, world
 
 NEW = "something is wrong"

@@ -12,7 +12,6 @@ from atoll.errors import ConfigError
 from atoll.monitor.analysis import diagnostics
 from atoll.monitor.analysis.diagnostics import advice, findings
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.page_data import page_data
 from atoll.protocol.config import Length, Method, RunConfig, settings_of
 from atoll.protocol.messages import Heartbeat, Hello, SessionId
@@ -36,6 +35,7 @@ from atoll.syncer.machine.syncer import Syncer
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import S
 from simulator.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of, work, world
 
 FAR = Reason(ReasonCode.NORM_TOO_LARGE, "31")

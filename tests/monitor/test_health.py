@@ -15,7 +15,6 @@ from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
 from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.problems import EVENT_ALERT_S
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.display.metrics import MetricsPages, RunCollector
 from atoll.monitor.display.run_end import close_run, closing_lines
@@ -30,6 +29,7 @@ from atoll.syncer.serving.refusal_log import RECENT_MAX, RefusalLog
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of, write_tape
 
 RECIPE = {"steps": 0, "tokens": 600_000, "recipe_batch_tokens": 2000}

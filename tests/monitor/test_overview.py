@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.page_data import page_data
 from atoll.monitor.view import overview, run_view
 from atoll.monitor.view.overview import OVERVIEW_FILE, Overview
@@ -16,6 +16,7 @@ from atoll.storage.tape.records import Record
 from simulator.specs import S
 from tests.simulation.helpers import equal
 from tests.simulation.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import tape_of
 
 

@@ -22,7 +22,6 @@ from rich.console import Console
 
 from atoll.cli.main import main
 from atoll.monitor.analysis.status import status as status_of
-from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.dashboard import Dashboard, page
 from atoll.monitor.display.live_view import draw
 from atoll.monitor.display.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
@@ -47,6 +46,7 @@ from atoll.storage.tape.records import (
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.support.tapes import tape_path
+from tests.support.views import fold
 from tests.support.world_tapes import crashed, equal, tape_of, world, write_tape
 
 

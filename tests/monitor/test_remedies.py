@@ -13,7 +13,6 @@ from atoll.learner.initial_weights import half_trained, loaded_weights, missing_
 from atoll.monitor.analysis.diagnostics import findings
 from atoll.monitor.analysis.finding import Finding, FindingKind, Severity
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.monitor.view.run_view import RunView
 from atoll.plan.stages import plan_with_options
 from atoll.protocol.config import Length
@@ -27,6 +26,7 @@ from simulator import shard
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 from tests.support.paths import ROOT
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of
 
 Kind = FindingKind | ProblemKind

@@ -13,7 +13,7 @@ import pytest
 from atoll.errors import JoinError
 from atoll.monitor.analysis.loss_problems import checkpoints_before_spikes
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.console import Console, JsonConsole, LiveConsole, replay_tape
 from atoll.monitor.display.run_end import close_run, closing_lines, refresh_summary
 from atoll.monitor.remote import remote_status
@@ -24,6 +24,7 @@ from atoll.storage.tape.files import Tape
 from atoll.storage.tape.records import Record
 from atoll.testing.waiting import wait_for
 from tests.support.spiking_runs import spike_between, with_losses, world_at
+from tests.support.views import fold
 
 LATER_LINES = 300
 """Number of lines that the new syncer writes."""

@@ -14,7 +14,7 @@ from atoll.monitor.analysis.diagnostics import advice, explain_unmerged, finding
 from atoll.monitor.analysis.finding import LISTED_MAX
 from atoll.monitor.analysis.recent import window
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.live_view import LiveView
 from atoll.monitor.display.live_view import draw as draw_picture
 from atoll.monitor.view import run_view as view_module
@@ -25,6 +25,7 @@ from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, Repo
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.faults import FaultWorld
 from tests.simulation.random_plans import draw
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of, work, world
 
 

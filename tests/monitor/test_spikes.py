@@ -16,7 +16,6 @@ from atoll.monitor.analysis.diagnostics import findings, summary_findings
 from atoll.monitor.analysis.finding import Finding, FindingKind
 from atoll.monitor.analysis.loss_problems import KEPT_FOR_SPIKES, checkpoints_before_spikes
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.spikes import ALERT_S, LossSpikes, SpikeState
 from atoll.monitor.view.states import ObservedState
@@ -34,6 +33,7 @@ from atoll.syncer.machine.events import CheckpointsNamed
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.support.spiking_runs import spike_between, train_until, with_losses, world_at
+from tests.support.views import fold
 from tests.support.world_tapes import equal
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.counters import IntervalUnion, RecentLoss
 from atoll.monitor.view.run_view import RunView
@@ -34,6 +34,7 @@ from atoll.storage.tape.records import (
     StartLine,
 )
 from tests.support.tapes import write_tape
+from tests.support.views import fold
 from tests.support.world_tapes import work
 
 SECOND = 1_000_000_000

@@ -14,7 +14,6 @@ import pytest
 from atoll.common.endings import Ending
 from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
-from atoll.monitor.analysis.summary import fold
 from atoll.protocol.config import STRETCH_MAX
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.reasons import ReasonCode
@@ -23,6 +22,7 @@ from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World as UncheckedWorld
 from tests.simulation.helpers import notices
 from tests.simulation.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import tape_of
 
 BATCH_TOKENS = 6400

@@ -10,12 +10,12 @@ import pytest
 
 from atoll.method.bands import estimate_band_cost
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.helpers import notices
 from tests.simulation.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import tape_of
 
 

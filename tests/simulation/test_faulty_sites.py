@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.page_data import page_data
 from atoll.storage.tape.records import (
     MemberLine,
@@ -27,6 +26,7 @@ from tests.simulation.plan import CHANGES, Fault, Plan
 from tests.simulation.random_plans import FAULTY_SEEDS, draw
 from tests.simulation.search import run_plan
 from tests.support.row_positions import read_count
+from tests.support.views import fold
 from tests.support.world_tapes import tape_of
 
 ROUND_NS = 800 * MS

@@ -8,7 +8,6 @@ import pytest
 
 from atoll.monitor.analysis.diagnostics import findings
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import CheckpointLine, RecoveredLine, ReopenedLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.lifecycle.checkpoints import KEPT, wait_ns
@@ -16,6 +15,7 @@ from simulator import shard
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.faults import FaultWorld
 from tests.simulation.plan import Fault, Plan
+from tests.support.views import fold
 from tests.support.world_tapes import tape_of
 
 THREE = tuple(LearnerSpec(name=name) for name in "abc")

@@ -12,7 +12,6 @@ import pytest
 
 from atoll.method.batch_share import SiteBatch
 from atoll.monitor.analysis.diagnostics import summary_findings
-from atoll.monitor.analysis.summary import fold
 from atoll.plan.shares import NEAR_FACTOR
 from atoll.protocol.config import Length
 from atoll.protocol.declared_recipe import BatchChoice, DeclaredRecipe
@@ -26,6 +25,7 @@ from tests.simulation.faults import FaultWorld
 from tests.simulation.helpers import notices
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import tape_of
 
 ROW_TOKENS = 100

@@ -10,11 +10,11 @@ import pytest
 
 from atoll.common.endings import Ending
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.helpers import training_s
 from tests.simulation.world import World
+from tests.support.views import fold
 from tests.support.world_tapes import equal, tape_of
 
 STRONG = LearnerSpec(name="strong")

@@ -9,12 +9,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.analysis.summary_file import write_summary
 from atoll.monitor.view.reader import TapeFollower
 from atoll.storage.tape.files import Tape, newest_file
 from atoll.storage.tape.records import Record
 from tests.support.paths import ROOT
+from tests.support.views import fold
 
 
 def tape_path(run: Path) -> Path:

@@ -11,7 +11,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from atoll.monitor.analysis.status import status
-from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.analysis.summary import summarise
 from atoll.protocol import codec
 from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, Report, Version
 from atoll.protocol.validation import WireError
@@ -21,6 +21,7 @@ from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import Commit, Send, StreamClosed, Write
 from tests.support.row_requests import rows_request
 from tests.support.syncer_bench import MS, Bench
+from tests.support.views import fold
 from tests.support.wire import lies
 from tests.support.wire.lies import TOKENS, Lie
 

@@ -5,14 +5,14 @@ is their mean, weighted by the sizes of the fragments.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.protocol.messages import Version
-from atoll.storage.tape.records import Record, SessionEndLine
+from atoll.storage.tape.records import SessionEndLine
 
 SUMMARY_SCHEMA = 1
 SECOND_NS = 1e9
@@ -22,14 +22,6 @@ COPY_CAUSES = ("capture", "apply")
 """Learners report these local copies among their waits. The summary lists them separately."""
 MERGE_GAP_SLOTS = 10
 OUTCOMES = ("merged", "overwritten", "lost", "pending")
-
-
-def fold(lines: Iterable[Record]) -> RunView:
-    """Return the read model of a whole tape."""
-    view = RunView()
-    for line in lines:
-        view.feed(line)
-    return view
 
 
 def summarise(view: RunView, *, extra: Mapping[str, Any] | None = None) -> dict[str, Any]:
