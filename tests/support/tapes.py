@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.monitor.analysis.summary import summarise
-from atoll.monitor.analysis.summary_file import write_summary
+from atoll.monitor.display.run_end import write_summary
 from atoll.monitor.view.reader import TapeFollower
 from atoll.storage.tape.files import Tape, newest_file
 from atoll.storage.tape.records import Record
@@ -48,7 +48,7 @@ def write_tape(folder: Path, records: Sequence[Record]) -> None:
 
 def summarise_run(run: Path) -> None:
     """Write the summary of a run whose syncer was started without a command."""
-    write_summary(run, summarise(fold(TapeFollower(run).records())), print)
+    write_summary(run, summarise(fold(TapeFollower(run).records())))
 
 
 def run_audit(run: Path | str) -> subprocess.CompletedProcess[str]:

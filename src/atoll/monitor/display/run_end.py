@@ -1,17 +1,19 @@
 """Writes summary.json, and composes the lines that are printed at the end of a run."""
 
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from atoll.common.files.atomic_files import END_WAIT_S, retry_write, write_atomic
 from atoll.common.files.bucket import Location
 from atoll.common.stdio import warn
 from atoll.common.units import count
+from atoll.errors import RunError
 from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.finding import Finding, FindingKind
 from atoll.monitor.analysis.recipe_comparison import RecipeComparison
 from atoll.monitor.analysis.summary import summarise
-from atoll.monitor.analysis.summary_file import write_summary
 from atoll.monitor.view.overview import Overview
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
@@ -66,8 +68,24 @@ def _write_summary_of(run_dir: Location, view: RunView, *, is_paused: bool) -> d
     view.evaluations.read(EvalLog(run_dir))
     problems = [{"kind": _kind_of(finding), "text": finding.text} for finding in summary_findings(view, str(run_dir))]
     summary = summarise(view, extra={"exit": "paused" if is_paused else "finished", "problems": problems})
-    write_summary(run_dir, summary, warn)
+    write_summary(run_dir, summary)
     return summary
+
+
+def write_summary(run_dir: Location, summary: Mapping[str, Any]) -> None:
+    """Write summary.json atomically. Waits for the store if necessary; then raises RunError."""
+    path = run_dir / SUMMARY_FILE
+    data = json.dumps(summary, indent=1).encode() + b"\n"
+
+    def warn_of_wait(error: OSError) -> None:
+        warn(f"{path} cannot be written ({error.strerror}); waiting up to {END_WAIT_S:.0f} s for the store")
+
+    try:
+        retry_write(lambda: write_atomic(path, data), warn_of_wait)
+    except OSError as error:
+        raise RunError(
+            f"{path} cannot be written ({error.strerror}); everything else of the run is complete"
+        ) from error
 
 
 def _kind_of(finding: Finding) -> str:
