@@ -86,11 +86,9 @@ class JsonConsole(Console):
         super().__init__(quiet=True)
         self._printed_slots = 0
 
-    def show(self, text: str) -> None:
+    def announce(self, text: str) -> None:
         """Print to stderr, since stdout is reserved for JSON."""
         warn(text)
-
-    announce = show
 
     def record(self, record: Record) -> None:
         from atoll.monitor.analysis.status import status

@@ -53,8 +53,7 @@ class Replay:
             self._drain_backlog(whole)
             # These are not on the tape.
             whole.alerts.store_problem = self._view.alerts.store_problem
-            whole.evaluations.results = self._view.evaluations.results
-            whole.evaluations.fault = self._view.evaluations.fault
+            whole.evaluations = self._view.evaluations
             self._view.adopt(whole)
 
     def _drain_backlog(self, view: RunView) -> None:
