@@ -79,9 +79,9 @@ from atoll.syncer.requests import RequestFile
 from atoll.syncer.serving.control_service import ControlStream, StreamListener
 from atoll.syncer.serving.learner_streams import LearnerStreams
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
+from atoll.syncer.serving.report_service import stop_handlers
 from atoll.syncer.serving.server import Ports, Server
 from atoll.syncer.serving.services import Services
-from atoll.syncer.serving.stop_service import stop_handlers
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.serving.ticket_watch import expiry_problem
 from atoll.syncer.shard.host import ShardHost

@@ -1,4 +1,7 @@
-"""Serves `atoll status` and `atoll eval` to machines that have a ticket, but not the run's store."""
+"""Serves `atoll status` and `atoll eval` to machines that have a ticket, but not the run's store.
+
+It also receives a launcher's confirmation that its script has stopped early on purpose (R31).
+"""
 
 import asyncio
 from collections import Counter
@@ -9,12 +12,13 @@ import grpc
 import msgspec
 
 from atoll.common.files.bucket import Location
-from atoll.protocol.bulk_messages import EVALUATED, EVALUATION_FAILED, OBSERVE_QUERY
+from atoll.protocol.bulk_messages import CONFIRM_STOP, EVALUATED, EVALUATION_FAILED, OBSERVE_QUERY
 from atoll.protocol.channel import CONTROL
 from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.versions import protocol_fault
 from atoll.storage.logs.evaluations import EvalLine, EvalLog, append_eval
-from atoll.syncer.serving.access import CallLimit
+from atoll.syncer.machine.events import StopConfirmed
+from atoll.syncer.serving.access import CallLimit, name_fault
 from atoll.syncer.serving.served_run import ServedRun
 
 CALLS_MAX = 8
@@ -107,3 +111,20 @@ class Reports:
         if self._evals.fault is not None:
             return False  # Only a new line clears the fault.
         return any(line.slot == outcome.slot and line.loss == outcome.loss for line in results)
+
+
+def stop_handlers(dispatch: Callable[[StopConfirmed], None]) -> grpc.GenericRpcHandler:
+    """Return the handler of ConfirmStop. A site can speak only for its own learners."""
+    calls = CallLimit(CALLS_MAX, "open calls")
+
+    async def confirm_stop(data: bytes, context: Any) -> bytes:
+        async with calls.admitted(context):
+            session = CONFIRM_STOP.read(data).session
+            fault = name_fault(session.name)
+            if fault:
+                await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
+            dispatch(StopConfirmed(session))
+        return b""
+
+    handler = grpc.unary_unary_rpc_method_handler(confirm_stop)
+    return grpc.method_handlers_generic_handler(CONTROL, {"ConfirmStop": handler})
