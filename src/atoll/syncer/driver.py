@@ -70,10 +70,9 @@ from atoll.syncer.memory_budget import memory_for_contributions
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
-from atoll.syncer.persistence.final_write import save_locally
 from atoll.syncer.persistence.held_term import HeldTerm
 from atoll.syncer.persistence.log_once import LogOnce
-from atoll.syncer.persistence.model_export import ModelExport
+from atoll.syncer.persistence.model_export import ModelExport, save_locally
 from atoll.syncer.persistence.tape_writer import TapeWriter
 from atoll.syncer.requests import RequestFile
 from atoll.syncer.serving.control_service import ControlStream, StreamListener

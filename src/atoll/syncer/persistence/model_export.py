@@ -1,15 +1,23 @@
-"""Writes model/ from the newest checkpoint, when a run pauses or ends."""
+"""Writes model/ from the newest checkpoint, when a run pauses or ends, or a local copy if the store stays down."""
 
 import asyncio
-from collections.abc import Callable
+import shlex
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from atoll.common.files.bucket import Location
-from atoll.errors import DamagedError
+import numpy as np
+
+from atoll.common.files.atomic_files import END_WAIT_S, RETRY_S, WriteRetry
+from atoll.common.files.bucket import Location, local_folder
+from atoll.errors import DamagedError, RunError
+from atoll.protocol.config import RunConfig
 from atoll.storage.checkpoints.reader import CheckpointReader
+from atoll.storage.models.model_writer import writing_model
 from atoll.syncer.persistence.bootstrap import Opened
-from atoll.syncer.persistence.final_write import write_at_last
 from atoll.syncer.persistence.held_term import HeldTerm
+from atoll.syncer.shard.versions import Published
+from atoll.tensors.codec import decode_fragment
+from atoll.tensors.layout import Layout
 
 
 class ModelExport:
@@ -33,7 +41,7 @@ class ModelExport:
         """Write the model, waiting for a failing store, and show its path. Raises RunError if the store stays away."""
         run = self._run_dir
         try:
-            path = await write_at_last("the model", self._export, run, self._show)
+            path = await self._export_with_retries()
         except DamagedError as error:
             gather = (
                 f"copy the checkpoints/ of any other machines to {run}, and " if self._opened.config.shards > 1 else ""
@@ -43,6 +51,19 @@ class ModelExport:
         if path is not None:
             model = "final model" if is_final else "unfinished model"
             self._show(f"the {model} is in {path}")
+
+    async def _export_with_retries(self) -> str | None:
+        """Repeat `_export` while the store is full or unreachable. Raises RunError after END_WAIT_S."""
+        waiting = f"waiting up to {END_WAIT_S:.0f} s for the store"
+        retry = WriteRetry(lambda error: self._show(f"{_failed('the model', error)}; {waiting}"))
+        while True:
+            try:
+                return await self._export()
+            except OSError as error:
+                if not retry.should_retry(error):
+                    rescue = f"`atoll export {self._run_dir} --to DIR` writes the model from its checkpoint"
+                    raise RunError(f"{_failed('the model', error)}; {rescue}") from error
+            await asyncio.sleep(RETRY_S)
 
     async def _export(self) -> str | None:
         """Return the path of the newest model, after writing it if necessary; None if there is no checkpoint."""
@@ -58,3 +79,29 @@ class ModelExport:
                 self._path = str(path)
                 self._checkpoint_name = newest.name
             return self._path
+
+
+def _failed(what: str, error: OSError) -> str:
+    return f"{what} cannot be written ({error.strerror or error})"
+
+
+def save_locally(
+    run: Location, config: RunConfig, layout: Layout, published: Mapping[int, Published], rest: str
+) -> str:
+    """Write the newest merged model to this machine. Return how to continue from it, with the options `rest`."""
+    text = (
+        f"the pause could not be completed in {run}. Once the store works, repeat the command or start a standby: the "
+        "run continues from learners that still run, or else from its last checkpoint"
+    )
+    if not published:  # The model is in the shards' processes, not in this one.
+        return text
+    try:
+        with writing_model(local_folder(run) / "merged.safetensors", layout, {}, fp32=True) as writer:
+            for fragment in layout.fragments:
+                data = np.frombuffer(published[fragment.index].data, np.uint8)
+                writer.write(fragment, decode_fragment(data, fragment, fragment.payload_of(len(data), config.payload)))
+            writer.finish()
+    except OSError as error:
+        return f"{text}; {_failed('a local copy', error)}"
+    options = f"--init {shlex.quote(str(writer.path))} {rest}"
+    return f"{text}. If the store stays down, continue from the last merge with a new --run, and add: {options}"
