@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from atoll.network.tunnel import Acceptor, TcpStream, in_background
-from atoll.syncer.serving.gateway import Gateway
+from atoll.syncer.serving.gateway import open_gateway
 from atoll.syncer.serving.relay import Relay
 from atoll.syncer.serving.strangers import CallerState, count_as_stranger
 
@@ -82,20 +82,21 @@ class Entrance:
     def __init__(self, fds: EntranceFds, port: int, relay: Relay, shard: int | None = None) -> None:
         self._port = port
         self._relay = relay
-        self._gateway = Gateway(_HandoverListener(fds.websocket), port, relay, shard)
-        self._acceptor = in_background(self._start_relay(fds.plain)).result()
+        in_background(self._open(fds, shard)).result()
 
-    async def _start_relay(self, fd: int) -> Acceptor:
-        return Acceptor(_HandoverListener(fd), self._serve)
+    async def _open(self, fds: EntranceFds, shard: int | None) -> None:
+        self._gateway = await open_gateway(_HandoverListener(fds.websocket), self._port, self._relay, shard)
+        self._acceptor = Acceptor(_HandoverListener(fds.plain), self._serve)
 
     async def _serve(self, connection: socket.socket) -> None:
         with count_as_stranger(connection, CallerState.UNANSWERED) as caller:
             await self._relay.carry(TcpStream(connection), caller, self._port)
 
-    async def _stop_relay(self) -> None:
+    async def _close(self) -> None:
+        self._gateway.server.close()  # The library's own `close` closes the listener only later.
+        self._gateway.close()
         self._acceptor.close()
 
     def close(self) -> None:
         """Accept no more connections. Those that are open end with their server."""
-        self._gateway.close()
-        in_background(self._stop_relay()).result()
+        in_background(self._close()).result()

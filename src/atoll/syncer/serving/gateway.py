@@ -10,7 +10,7 @@ from http import HTTPStatus
 from websockets.asyncio.server import Server, ServerConnection, serve
 from websockets.http11 import Request, Response
 
-from atoll.network.tunnel import WEBSOCKET_OPTIONS, WebStream, in_background, subprotocols_for
+from atoll.network.tunnel import WEBSOCKET_OPTIONS, WebStream, subprotocols_for
 from atoll.protocol.channel import LOOPBACK
 from atoll.syncer.serving.relay import Relay
 from atoll.syncer.serving.strangers import STRANGER_BYTES_MAX, STRANGERS_MAX, Caller, CallerState
@@ -18,8 +18,8 @@ from atoll.syncer.serving.strangers import STRANGER_BYTES_MAX, STRANGERS_MAX, Ca
 GREETING = "This is the WebSocket port of an Atoll syncer. Join with its ticket.\n"
 
 
-class Gateway:
-    """Serves WebSocket in the network thread.
+async def open_gateway(listener: socket.socket, port: int, relay: Relay, shard: int | None) -> Server:
+    """Serve WebSocket in the network thread.
 
     Args:
         listener: The source of the connections.
@@ -28,40 +28,27 @@ class Gateway:
         shard: The shard that the server belongs to, or None for the syncer.
     """
 
-    def __init__(self, listener: socket.socket, port: int, relay: Relay, shard: int | None) -> None:
-        self._port = port
-        self._relay = relay
-        self._server = in_background(self._listen(listener, shard)).result()
-
-    def close(self) -> None:
-        """Close the listener and all connections."""
-        in_background(self._close()).result()
-
-    async def _close(self) -> None:
-        self._server.server.close()  # The library's own `close` closes the listener only later.
-        self._server.close()
-
-    async def _listen(self, listener: socket.socket, shard: int | None) -> Server:
-        return await serve(
-            self._serve,
-            subprotocols=subprotocols_for(shard),
-            create_connection=_LimitedConnection,
-            process_request=self._check,
-            server_header=None,
-            backlog=STRANGERS_MAX // 2,
-            sock=listener,
-            **WEBSOCKET_OPTIONS,
-        )
-
-    async def _serve(self, websocket: ServerConnection) -> None:
+    async def carry(websocket: ServerConnection) -> None:
         assert isinstance(websocket, _LimitedConnection)
-        await self._relay.carry(WebStream(websocket), websocket.caller, self._port)
+        await relay.carry(WebStream(websocket), websocket.caller, port)
 
-    def _check(self, connection: ServerConnection, request: Request) -> Response | None:
-        """Return an HTTP response that ends the request, or None to accept it as a WebSocket."""
-        if "Upgrade" not in request.headers:  # The caller is a load balancer's health check, or a browser.
-            return connection.respond(HTTPStatus.OK, GREETING)
-        return None
+    return await serve(
+        carry,
+        subprotocols=subprotocols_for(shard),
+        create_connection=_LimitedConnection,
+        process_request=_check_request,
+        server_header=None,
+        backlog=STRANGERS_MAX // 2,
+        sock=listener,
+        **WEBSOCKET_OPTIONS,
+    )
+
+
+def _check_request(connection: ServerConnection, request: Request) -> Response | None:
+    """Return an HTTP response that ends the request, or None to accept it as a WebSocket."""
+    if "Upgrade" not in request.headers:  # The caller is a load balancer's health check, or a browser.
+        return connection.respond(HTTPStatus.OK, GREETING)
+    return None
 
 
 class _LimitedConnection(ServerConnection):
