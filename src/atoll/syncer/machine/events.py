@@ -287,13 +287,7 @@ SyncerEvent = (
     | StreamClosed
     | Received
     | BulkProgress
-    | ContributionArrived
-    | ValuesArrived
-    | MergeDone
-    | Saved
-    | SaveFailed
-    | Pruned
-    | Loaded
+    | ShardAnswer
     | CommitDone
     | FromShard
     | ShardLost

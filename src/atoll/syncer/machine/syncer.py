@@ -215,18 +215,11 @@ class Syncer:
                 self._on_started(event)
             case ClockJumped():
                 self._on_clock_jumped(event)
-            case (
-                SettingsRequested()
-                | SiteLockedOut()
-                | TicketsChecked()
-                | StopConfirmed()
-                | StopRequested()
-                | PauseRequested()
-                | CheckpointsNamed()
-            ):
-                self._on_operator_event(event)
             case _:
-                self._on_shard_event(event)
+                if isinstance(event, OperatorEvent):
+                    self._on_operator_event(event)
+                else:
+                    self._on_shard_event(event)
 
     def _on_operator_event(self, event: OperatorEvent) -> None:
         match event:
