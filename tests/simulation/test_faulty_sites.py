@@ -163,7 +163,7 @@ def test_the_others_read_every_row_of_an_epoch() -> None:
     steps = {line.session.name: line.steps for line in world.records(SessionEndLine)}
     [excluded] = [line for line in world.records(MemberLine) if line.state == "excluded"]
     assert sum(steps.values()) - steps["l3"] >= 600 - excluded.now_ns // (100 * MS)
-    assert read_count(world.syncer.core.data) <= 4 * (sum(steps.values()) - steps["l3"] + 32)
+    assert read_count(world.syncer.core._ctx.data) <= 4 * (sum(steps.values()) - steps["l3"] + 32)
 
 
 @pytest.mark.slow

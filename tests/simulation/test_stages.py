@@ -230,7 +230,7 @@ def test_fork__cools_down_on_unread_rows() -> None:
     assert world.syncer.continue_as_fork(target, S)
     assert (world.config.run_id, world.config.order_id) == ("sim-1-fork", "sim-1")
     wait(world, 2)
-    assert world.syncer.core.data.position(position.source) == Position.of(position)
+    assert world.syncer.core._ctx.data.position(position.source) == Position.of(position)
     assert refusals_of(world, site("a", TOKENS * 2 // 3)) == [RefusalKind.OTHER_PLAN], "no site changes a fork either"
     change_plan(world, site("a", TOKENS * 2 // 3))
     for name in "ab":

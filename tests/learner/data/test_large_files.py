@@ -128,7 +128,7 @@ def test_ranks__agree_on_the_length_of_a_stream(clock) -> None:
 
 def test_a_crash_that_loses_reports_of_offsets__evicts_nobody(clock) -> None:
     train([site := site_of(fleet := Fleet(), [Corpus("web", range(8), 400)])], 10, clock)
-    fleet.bench.core.data.held[fleet.bench.core.roster.by_name(site.name).session].number -= 2
+    fleet.bench.core._ctx.data.held[fleet.bench.core.roster.by_name(site.name).session].number -= 2
     assert (repeats(train([site], 200, clock)), fleet.notices) == (0, [])
 
 
@@ -143,9 +143,9 @@ def test_a_restart_of_the_syncer__changes_nothing__and_an_outage_stops_nobody(cl
     samples = train([site], 120, clock)
     site.is_online = False
     train([site], 200, clock)
-    state = fleet.bench.core.data.state()
+    state = fleet.bench.core._ctx.data.state()
     restarted(fleet.bench)
-    assert fleet.bench.core.data.state() == state
+    assert fleet.bench.core._ctx.data.state() == state
     back(fleet.bench, site.name)
     site.is_online = True
     train([site], 300, clock)  # it finishes a pass without a lease, which is no longer than the outage

@@ -179,7 +179,7 @@ def test_a_shuffled_stream_that_cannot_be_leased__differs_between_learners(tars:
 
     fleet = Fleet(3)
     shards = {Site(fleet, make).rows()[0] * SHARDS // SAMPLES for _ in range(3)}
-    assert (len(shards), fleet.bench.core.data.catalog) == (3, {})
+    assert (len(shards), fleet.bench.core._ctx.data.catalog) == (3, {})
 
 
 @pytest.mark.slow

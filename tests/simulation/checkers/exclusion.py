@@ -48,7 +48,7 @@ class Exclusion:
     def check(self) -> None:
         """After each event of the syncer."""
         checkers = self._world.checkers
-        ledger = self._world.syncer.core.data
+        ledger = self._world.syncer.core._ctx.data
         assert not self.names or checkers.settings.now("exclusion"), "exclusion is off"
         for member in checkers.shadow.members.values() if self.ever else ():
             listed = member.session.name in self.names

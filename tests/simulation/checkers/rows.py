@@ -27,13 +27,13 @@ class Rows:
     def check(self) -> None:
         """No position is both free and leased, or leased twice."""
         if self._world.dataset_rows:
-            for earlier, later in itertools.pairwise(unread_ranges(self._world.syncer.core.data)):
+            for earlier, later in itertools.pairwise(unread_ranges(self._world.syncer.core._ctx.data)):
                 assert earlier.stop <= later.start, "a row has two outcomes"
 
     def check_end(self) -> None:
         """Whatever counts as read was received by a training loop."""
         if self._world.dataset_rows:
-            ledger = self._world.syncer.core.data
+            ledger = self._world.syncer.core._ctx.data
             unread = set(itertools.chain(*unread_ranges(ledger)))
             lost = [position for position in range(leased_until(ledger)) if position not in self.times]
             assert unread.issuperset(lost), f"rows that nobody has read count as read: {lost[:5]}"

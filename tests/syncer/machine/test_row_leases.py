@@ -43,7 +43,7 @@ def answer_to(bench: Bench, name: str) -> DataGranted:
 
 
 def oldest_piece(bench: Bench, name: str) -> Piece:
-    return bench.core.data.pieces_of(bench.core.roster.by_name(name).session)[0]
+    return bench.core._ctx.data.pieces_of(bench.core.roster.by_name(name).session)[0]
 
 
 def read(bench: Bench, name: str, number: int, offset: int) -> None:
@@ -73,7 +73,7 @@ def wait(bench: Bench, seconds: int) -> None:
 
 def take_all(bench: Bench, name: str, first: int, until: int = ROWS) -> int:
     """Lease to one learner what is left of the epoch; returns the number of its next request."""
-    while leased_until(bench.core.data) < until:
+    while leased_until(bench.core._ctx.data) < until:
         ask(bench, name, first)
         first += 1
     return first
@@ -115,7 +115,7 @@ def test_session_that_ends__leaves_its_unread_rows_to_others() -> None:
     read(bench, "a", 2, 100)
     leave(bench, "a", 4, 120)
     assert ask(bench, "b", 1, wanted=300) == [range(120, 250), range(250, 420)]
-    assert read_count(bench.core.data) == 120
+    assert read_count(bench.core._ctx.data) == 120
 
 
 def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> None:
@@ -133,7 +133,7 @@ def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> No
     assert returns(bench) == 1
     back(bench, "a")
     bench.receive_from("a", DataRequest(3, read=(piece._replace(offset=180),)))
-    assert read_count(bench.core.data) == 100, "the rows that it has read meanwhile are no longer its own"
+    assert read_count(bench.core._ctx.data) == 100, "the rows that it has read meanwhile are no longer its own"
 
 
 def test_restart__goes_on_with_the_leases_on_the_tape() -> None:
@@ -141,14 +141,14 @@ def test_restart__goes_on_with_the_leases_on_the_tape() -> None:
     ask(bench, "a", 1)
     read(bench, "a", 2, 100)
     ask(bench, "b", 1)
-    before = bench.core.data.state()
+    before = bench.core._ctx.data.state()
     restarted(bench)
-    assert bench.core.data.state() == before
+    assert bench.core._ctx.data.state() == before
     back(bench, "a")
     assert ask(bench, "a", 1) == [range(250)], "the answer may have been lost"
     bench.pass_ns(100 * S)
     read(bench, "a", 3, 150)
-    assert read_count(bench.core.data) == 150
+    assert read_count(bench.core._ctx.data) == 150
 
 
 def test_data_sets_of_different_length__are_refused__and_both_learners_named() -> None:
@@ -228,7 +228,7 @@ def test_another_data_set__has_a_position_of_its_own() -> None:
     for each in bench.actions:
         if isinstance(each, Write):
             ledger.feed(each.record)
-    assert ledger.state() == bench.core.data.state(), "the tape gives the same state"
+    assert ledger.state() == bench.core._ctx.data.state(), "the tape gives the same state"
 
 
 @pytest.mark.parametrize("has_grown", [True, False])

@@ -156,11 +156,6 @@ class Syncer:
         self._problems = ProblemPublisher(ctx, roster)
 
     @property
-    def data(self) -> DataLedger:
-        """The run's position in its data, and the leases."""
-        return self._ctx.data
-
-    @property
     def traffic(self) -> TrafficLine:
         """The current interval, bits and bands."""
         return self._ctx.traffic

@@ -157,7 +157,8 @@ class TrainingMessages:
 
     def _compare_setup(self, member: Member, report: Report) -> None:
         """Warn if the learner's model, data or hyperparameters do not fit those of the others."""
-        member.setup.update(report)
+        if report.lr:
+            member.setup.lr = report.lr
         self._recipes.record_lr(member, report.lr)
         member.data.may_be_skewed = report.uneven
         self._notices.show_notes(member, report.notes)

@@ -12,7 +12,7 @@ from atoll.method.weighting import Work
 from atoll.plan.site_changes import SiteChanges
 from atoll.protocol.config import STEPS_MAX, RunConfig
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
-from atoll.protocol.messages import Draw, Outcome, Report
+from atoll.protocol.messages import Draw, Outcome
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 
@@ -210,11 +210,6 @@ class ModelSetup:
     """The batch that the syncer has given it; None unless it is elastic."""
     must_restart: bool = False
     """Whether it needs a restart to take its share."""
-
-    def update(self, report: Report) -> None:
-        """Copy the values of a report."""
-        if report.lr:
-            self.lr = report.lr
 
 
 class LastWork(NamedTuple):

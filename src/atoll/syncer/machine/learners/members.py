@@ -440,15 +440,14 @@ class Roster:
         self.changes += 1
         self.record_sign(member)
 
-    def detach(self, stream: int) -> Member | None:
-        """Remove a closed stream, and return its member. Return None if no member uses that stream anymore."""
+    def detach(self, stream: int) -> None:
+        """Remove a closed stream. Does nothing if no member uses that stream anymore."""
         member = self._by_stream.pop(stream, None)
         if member is None:
-            return None
+            return
         member.stream = None
         if member.present:
             self.move(member, MemberCause.CLOSED, Reason(ReasonCode.DISCONNECTED))
-        return member
 
     def end(self, member: Member, reason: Reason, *, uploading: bool = False) -> None:
         """End a session. Its complete contributions stay, and its ledger closes when the last one has an outcome.
