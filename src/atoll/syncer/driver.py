@@ -196,9 +196,9 @@ class Leader(StreamListener):
             self._resume(self._bootstrap.resumed)
             await self._requests.stop_if_requested()
         self.lifetime.spawn(self._poll())
-        self._services.load_tickets()
+        self._services.tickets.load()
         self._server.begin_role(self._services)
-        self.lifetime.spawn(self._services.follow_tickets(self._server.reserve, self._notice))
+        self.lifetime.spawn(self._services.tickets.follow(self._server.reserve, self._notice))
         self.lifetime.spawn(self._runner.watch_for_suspension())
         host, port, *_ = self._server.ports
         where = Listening(self._bootstrap.run_id, host, port, machines=self._options.machines)
@@ -359,7 +359,7 @@ class Leader(StreamListener):
         if isinstance(self._run.shards, RemoteShards):
             self._run.shards.set_tickets(tickets)
 
-    def lock_out(self, site: str, message: str, *, is_revoked: bool) -> None:
+    def lock_out(self, site: str, message: str, is_revoked: bool) -> None:
         self._runner.dispatch(SiteLockedOut(site, message, is_revoked))
 
     # ------------------------------------------------------------ start of the run

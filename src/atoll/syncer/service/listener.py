@@ -109,12 +109,12 @@ class Listener:
             status=lambda: asyncio.to_thread(self._read_status),
             log=ThrottledLog(self._warn),
         )
-        services.load_tickets()
+        services.tickets.load()
         if answers.is_over:
             services.observers.end(over=True)
         self._refusing = services
         self._tasks = [
-            asyncio.create_task(services.follow_tickets(server.reserve, self._warn)),
+            asyncio.create_task(services.tickets.follow(server.reserve, self._warn)),
             asyncio.create_task(desk.follow()),
         ]
         server.begin_role(services)

@@ -85,7 +85,7 @@ class StreamListener:
     def set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
         """Handle a change of the sites' tickets."""
 
-    def lock_out(self, site: str, message: str, *, is_revoked: bool) -> None:
+    def lock_out(self, site: str, message: str, is_revoked: bool) -> None:
         """End the sessions of a site whose ticket is no longer valid."""
 
 

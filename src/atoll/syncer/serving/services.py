@@ -1,15 +1,11 @@
 """The calls that a syncer answers in one role, and the tickets that allow them."""
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import grpc
 
 from atoll.common.files.bucket import Location
 from atoll.storage.directory.site_tickets import SiteTicket
-from atoll.syncer.open_files import DescriptorReserve
-from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, StreamListener
 from atoll.syncer.serving.credentials import Identity
@@ -49,9 +45,9 @@ class Services:
     ) -> None:
         self._listener = listener
         self._refusals = RefusalLog(log)
-        self._tickets = TicketWatch(run_dir, self._set_tickets, self._lock_out, identity.owner_digest)
+        self.tickets = TicketWatch(run_dir, self._set_tickets, listener.lock_out, identity.owner_digest)
         self.access = AccessControl(
-            identity.internal_digest, relay, log.write, self._tickets.look_up, self._refusals.record
+            identity.internal_digest, relay, log.write, self.tickets.look_up, self._refusals.record
         )
         self.control = ControlService(listener, TapeQuota(run.tape_bytes, log.write), self._refusals)
         self.observers = Observers(run)
@@ -61,15 +57,6 @@ class Services:
             self.observers.control_handlers(self._refusals.report),
             reports.handlers(),
         ]
-
-    def load_tickets(self) -> None:
-        """Read the sites' tickets, before the first call. Raises OSError."""
-        self._tickets.load()
-
-    async def follow_tickets(self, reserve: DescriptorReserve, show: Callable[[str], None]) -> None:
-        """Apply `atoll ticket`, until canceled."""
-        report = partial(LogOnce(show).report, "the sites' tickets cannot be read")
-        await self._tickets.follow(reserve, report)
 
     async def serve_call(self, details: Any, requests: Any, context: Any) -> None:
         """Check a call's ticket, and run its handler."""
@@ -86,9 +73,6 @@ class Services:
     def _set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
         self.access.update(tickets)
         self._listener.set_tickets(tickets)
-
-    def _lock_out(self, site: str, message: str) -> None:
-        self._listener.lock_out(site, message, is_revoked=self._tickets.is_revoked(site))
 
 
 async def _end_like_an_outage(requests: Any, context: Any) -> None:

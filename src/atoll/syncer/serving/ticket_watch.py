@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 
 from atoll.common.files.bucket import Location
@@ -20,6 +21,7 @@ from atoll.storage.directory.site_tickets import (
     read_site_tickets,
 )
 from atoll.syncer.open_files import DescriptorReserve
+from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.serving.access import invalid_text
 
 POLL_S = 1.0
@@ -56,7 +58,7 @@ def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
 
 
 class TicketWatch:
-    """Calls `on_locked_out(site, message)` for each site's ticket that has ended, and then `on_change(tickets)`.
+    """Calls `on_locked_out(site, message, is_revoked)` for each ticket that has ended, then `on_change(tickets)`.
 
     With `owner_digest`, the tickets include the owner's. It has that digest until that is revoked.
     """
@@ -65,7 +67,7 @@ class TicketWatch:
         self,
         run_dir: Location,
         on_change: Callable[[tuple[SiteTicket, ...]], None],
-        on_locked_out: Callable[[str, str], None],
+        on_locked_out: Callable[[str, str, bool], None],
         owner_digest: str | None = None,
     ) -> None:
         self._owner_digest = owner_digest
@@ -82,8 +84,9 @@ class TicketWatch:
             tickets[OWNER] = owner_ticket(self._owner_digest)
         self._apply(tickets)
 
-    async def follow(self, reserve: DescriptorReserve, on_error: Callable[[OSError | None], None]) -> None:
+    async def follow(self, reserve: DescriptorReserve, show: Callable[[str], None]) -> None:
         """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
+        on_error = partial(LogOnce(show).report, "the sites' tickets cannot be read")
 
         def read() -> tuple[SiteTicket, ...]:
             with reserve.lent():  # A site must not prevent its revocation by using up all descriptors.
@@ -104,9 +107,6 @@ class TicketWatch:
                 on_error(error if has_sites else None)
             if self._tickets is known:  # If not, a lookup has read something newer meanwhile.
                 self._apply({ticket.site: ticket for ticket in found})
-
-    def is_revoked(self, site: str) -> bool:
-        return site in self._tickets and self._tickets[site].state == TicketState.REVOKED
 
     async def look_up(self, site: str) -> None:
         """Read one site's ticket now, because it may have been added since the last poll."""
@@ -145,10 +145,10 @@ class TicketWatch:
             old = before.get(site)
             new = tickets.get(site)
             if new is None:
-                self._on_locked_out(site, invalid_text(site, None))
+                self._on_locked_out(site, invalid_text(site, None), False)
                 continue
             is_replaced = old is not None and old.digest != new.digest
             has_become_invalid = new != old and new.state != TicketState.VALID
             if is_replaced or has_become_invalid:
-                self._on_locked_out(site, invalid_text(site, new.state))
+                self._on_locked_out(site, invalid_text(site, new.state), new.state == TicketState.REVOKED)
         self._on_change(tuple(tickets.values()))
