@@ -22,7 +22,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import WASTED, Announce
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.directory.terms import announce_standby, announce_takeover, read_standby
+from atoll.storage.directory.terms import STANDBY_FILE, announce_takeover, announce_waiting, read_standby
 from atoll.storage.tape.records import LeaseLine, MemberLine, NoticeLine, ProblemsLine, RefusalLine
 from atoll.syncer.machine.events import SettingsRequested, ShardSilence, SiteLockedOut
 from atoll.syncer.serving.refusal_log import RECENT_MAX, RefusalLog
@@ -338,7 +338,7 @@ def test_a_standby__is_missed_only_if_there_was_one(tmp_path: Path) -> None:
 
     (tmp_path / "terms").mkdir()
     assert read_problems() == set()
-    announce_standby(tmp_path, is_waiting=True)
+    announce_waiting(tmp_path, STANDBY_FILE, is_waiting=True)
     assert read_problems() == set()
     os.utime(tmp_path / "terms" / "standby", (0, 0))
     assert read_problems() == {"warning syncer"}

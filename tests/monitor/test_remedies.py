@@ -20,7 +20,7 @@ from atoll.protocol.initial_weights import RANDOM_WEIGHTS, InitialWeights, Weigh
 from atoll.protocol.messages import WASTED, Announce, Draw, LearnerMessage, Report, SiteNetwork
 from atoll.protocol.plan import PlanOptions
 from atoll.protocol.problems import ProblemKind
-from atoll.storage.directory.terms import announce_standby, announce_takeover, read_standby
+from atoll.storage.directory.terms import STANDBY_FILE, announce_takeover, announce_waiting, read_standby
 from atoll.syncer.machine.events import SettingsRequested, SiteLockedOut
 from simulator import shard
 from simulator.specs import MS, LearnerSpec, S
@@ -431,12 +431,12 @@ def test_a_lost_standby__is_started_again_or_forgotten(starts_again: bool, tmp_p
     advance(world, 3)
     view = view_of(world)
     (tmp_path / "terms").mkdir()
-    announce_standby(tmp_path, is_waiting=True)
+    announce_waiting(tmp_path, STANDBY_FILE, is_waiting=True)
     announce_takeover(tmp_path)
     view.standby = read_standby(tmp_path)
     [alert] = alerts(view)
     if starts_again:
-        announce_standby(tmp_path, is_waiting=True)
+        announce_waiting(tmp_path, STANDBY_FILE, is_waiting=True)
     else:
         (tmp_path / re.search(r"delete RUN/(\S+)", alert.text)[1]).unlink()
     view.standby = read_standby(tmp_path)

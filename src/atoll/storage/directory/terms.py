@@ -141,15 +141,15 @@ def release(run: Location, term: Term) -> None:
     write_atomic(_file(run, term.number), msgspec.json.encode(released_term))
 
 
-def announce_standby(run: Location, *, is_waiting: bool) -> None:
-    """Write or remove the heartbeat file that shows a waiting standby in the run's status. Raises OSError.
+def announce_waiting(run: Location, name: str, *, is_waiting: bool) -> None:
+    """Write or remove a heartbeat file, which all syncers that wait in the same way share. Raises OSError.
 
-    All standbys share one file.
+    STANDBY_FILE shows a standby in the run's status, and IDLE_FILE the syncers that wait in a paused or finished run.
     """
     if is_waiting:
-        write_atomic(run / TERMS_FOLDER / STANDBY_FILE, b"waiting\n")
+        write_atomic(run / TERMS_FOLDER / name, b"waiting\n")
     else:
-        (run / TERMS_FOLDER / STANDBY_FILE).unlink(missing_ok=True)
+        (run / TERMS_FOLDER / name).unlink(missing_ok=True)
 
 
 def announce_takeover(run: Location) -> None:
@@ -178,14 +178,6 @@ def read_standby(run: Location) -> StandbyState:
 def has_standby(run: Location) -> bool:
     """Return whether a standby is waiting. Raises OSError."""
     return read_standby(run) is StandbyState.WAITING
-
-
-def announce_idle(run: Location, *, is_waiting: bool) -> None:
-    """Write or remove the heartbeat of the syncers that wait in a paused or finished run. Raises OSError."""
-    if is_waiting:
-        write_atomic(run / TERMS_FOLDER / IDLE_FILE, b"waiting\n")
-    else:
-        (run / TERMS_FOLDER / IDLE_FILE).unlink(missing_ok=True)
 
 
 def has_waiting_syncer(run: Location) -> bool:

@@ -313,11 +313,11 @@ class SyncerService:
     def _write_presence(self, change: Announce | Withdraw) -> None:
         is_waiting = isinstance(change, Announce)
         if change.presence is Presence.IDLE:
-            terms.announce_idle(self._run, is_waiting=is_waiting)
+            terms.announce_waiting(self._run, terms.IDLE_FILE, is_waiting=is_waiting)
         elif isinstance(change, Withdraw) and change.is_takeover:
             terms.announce_takeover(self._run)
         else:
-            terms.announce_standby(self._run, is_waiting=is_waiting)
+            terms.announce_waiting(self._run, terms.STANDBY_FILE, is_waiting=is_waiting)
 
     def _release(self, release: Release) -> None:
         assert self._leader is not None
