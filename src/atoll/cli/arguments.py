@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 from atoll.cli.main import CONTEXT_SETTINGS
 from atoll.cli.settings import Setting, parse_settings, respell
-from atoll.cli.values import LocalPathType, LocationType, NumberType, SecondsType, WholeNumberType
+from atoll.cli.values import LocalPathType, LocationType, NumberType, SecondsType, parse_number, parse_whole_number
 from atoll.common.files.bucket import BucketPath, Location
 from atoll.common.options import dashed, is_setting, spelling_of
 from atoll.errors import AtollError, ConfigError
@@ -190,9 +190,9 @@ def _option_type(field: Field[Any], hint: Any) -> Any:
     if item_type is Path or _is_location(hint):
         return _path_type(hint)
     if item_type is int:
-        return WholeNumberType()
+        return NumberType("integer", parse_whole_number, "a whole number such as 500 or 4M")
     if item_type is float:
-        return NumberType()
+        return NumberType("number", parse_number, "a number such as 0.5 or 4M")
     return item_type
 
 

@@ -1,6 +1,7 @@
 """Parses the values on a command line: numbers such as 4M, durations such as 2m, and paths."""
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
@@ -48,28 +49,19 @@ def _parse_exactly(text: str) -> Decimal:
     return Decimal(digits) * int(COUNTS[suffix])
 
 
-class WholeNumberType(click.ParamType[int]):
-    """A whole number such as 500 or 4M."""
-
-    name = "integer"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        try:
-            return parse_whole_number(str(value))
-        except ValueError:
-            self.fail(f"{value!r:.60} is not a whole number such as 500 or 4M.", param, ctx)
-
-
 class NumberType(click.ParamType[float]):
-    """A number such as 0.5 or 4M."""
+    """A number that `parse` accepts. `expected` describes it in an error."""
 
-    name = "number"
+    def __init__(self, name: str, parse: Callable[[str], float], expected: str) -> None:
+        self.name = name
+        self._parse = parse
+        self._expected = expected
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
-            return parse_number(str(value))
+            return self._parse(str(value))
         except ValueError:
-            self.fail(f"{value!r:.60} is not a number such as 0.5 or 4M.", param, ctx)
+            self.fail(f"{value!r:.60} is not {self._expected}.", param, ctx)
 
 
 class SecondsType(click.ParamType[float]):
