@@ -45,6 +45,8 @@ class Context:
         self.pending_commits = 0
         """Number of commits that are not stored yet."""
         self.problems: dict[str, Problem] = {}
+        self._problem_ends: dict[str, Callable[[], bool]] = {}
+        """For each problem that ends by itself, a function that returns whether it has ended."""
         self._turns = count()
         self._timer_ns: int | None = None
         self._actions: list[SyncerAction] = []
@@ -129,8 +131,8 @@ class Context:
         """Show a notice about an event that has made the model worse. It stays in the status and in the summary."""
         self.notice(text, HARM)
 
-    def set_problem(self, key: str, problem: Problem | None) -> None:
-        """Show a problem in the status and at every site, until None is set for the same key.
+    def set_problem(self, key: str, problem: Problem | None, *, until: Callable[[], bool] | None = None) -> None:
+        """Show a problem in the status and at every site, until None is set for the same key, or `until()` holds.
 
         Each change costs a line on the tape. A restarted syncer keeps only those of INHERITED_KINDS.
         """
@@ -138,6 +140,15 @@ class Context:
             self.problems.pop(key, None)
         else:
             self.problems[key] = problem
+        if until is None:
+            self._problem_ends.pop(key, None)
+        else:
+            self._problem_ends[key] = until
+
+    def drop_ended_problems(self) -> None:
+        for key, has_ended in list(self._problem_ends.items()):
+            if has_ended():
+                self.set_problem(key, None)
 
     def take_actions(self) -> list[SyncerAction]:
         actions = self._actions

@@ -72,7 +72,7 @@ from atoll.syncer.machine.events import (
     ValuesArrived,
 )
 from atoll.syncer.machine.findings.problems import ProblemPublisher
-from atoll.syncer.machine.findings.rank_waits import RankWaits
+from atoll.syncer.machine.findings.rank_waits import review_rank_wait
 from atoll.syncer.machine.intake.departures import Departures
 from atoll.syncer.machine.intake.handshake import Handshake
 from atoll.syncer.machine.intake.incoming import IncomingContributions
@@ -152,7 +152,6 @@ class Syncer:
             ctx, roster, self._checkpoints, self._departures.evict, self._recipes.adopt, self.shards
         )
         self._recovery: Recovery | None = None
-        self._rank_waits = RankWaits(ctx)
         self._problems = ProblemPublisher(ctx, roster)
 
     @property
@@ -256,8 +255,7 @@ class Syncer:
         if self.fragments.seeded and not (self.fragments.lost or self.slots.pausing or self.ended):
             self._checkpoints.advance()
         if not self.ended:
-            self._rank_waits.advance()
-            self._messages.advance()
+            self._ctx.drop_ended_problems()
             self.shards.report_offline()
             self._problems.publish_changes()
         self._set_timer()
@@ -493,7 +491,7 @@ class Syncer:
         match message:
             case Heartbeat():
                 self.roster.record_steps(member, message.steps, waiting=message.waiting)
-                self._rank_waits.receive(member, message)
+                review_rank_wait(self._ctx, member, message)
                 is_model_served = self.fragments.seeded and not self.fragments.lost
                 self._seeding.keep_waiting(member, is_model_served=is_model_served)
             case Anchors():

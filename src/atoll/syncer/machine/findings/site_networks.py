@@ -12,37 +12,19 @@ SOLVED_SHARE = 0.7
 """The problem ends if the site needs at most this share of its rate. The duration of rounds varies."""
 
 
-class SiteNetworks:
-    """Tracks the learners whose networks are too slow."""
-
-    def __init__(self, ctx: Context) -> None:
-        self._ctx = ctx
-        self._slow: dict[str, Member] = {}
-        """Each such learner, by the key of its problem."""
-
-    def review(self, member: Member, network: SiteNetwork, round_ns: int) -> None:
-        """Begin or end a learner's problem. `round_ns` is 0 while the run's pace is unknown."""
-        if not network.bytes_per_s or not round_ns:
-            return
-        name = member.session.name
-        key = f"network of {name}"
-        needed_bytes_per_s = network.round_bytes / (LOAD * round_ns / 1e9)
-        if needed_bytes_per_s <= SOLVED_SHARE * network.bytes_per_s:
-            self._end(key)
-        elif needed_bytes_per_s > network.bytes_per_s and key not in self._slow:
-            self._slow[key] = member
-            cause = (
-                f"{name} may miss merges, because the network between its nodes carries "
-                f"{format_mbit(network.bytes_per_s)} of the {format_mbit(needed_bytes_per_s)} that it needs"
-            )
-            self._ctx.set_problem(key, Problem(cause, REMEDY, kind=ProblemKind.SITE_NETWORK))
-
-    def advance(self) -> None:
-        """End the problems of sessions that have ended."""
-        for key, member in list(self._slow.items()):
-            if member.state is MemberState.ENDED:
-                self._end(key)
-
-    def _end(self, key: str) -> None:
-        if self._slow.pop(key, None) is not None:
-            self._ctx.set_problem(key, None)
+def review_site_network(ctx: Context, member: Member, network: SiteNetwork, round_ns: int) -> None:
+    """Begin or end a learner's problem, which ends with its session. `round_ns` is 0 while the pace is unknown."""
+    if not network.bytes_per_s or not round_ns:
+        return
+    name = member.session.name
+    key = f"network of {name}"
+    needed_bytes_per_s = network.round_bytes / (LOAD * round_ns / 1e9)
+    if needed_bytes_per_s <= SOLVED_SHARE * network.bytes_per_s:
+        ctx.set_problem(key, None)
+    elif needed_bytes_per_s > network.bytes_per_s and key not in ctx.problems:
+        cause = (
+            f"{name} may miss merges, because the network between its nodes carries "
+            f"{format_mbit(network.bytes_per_s)} of the {format_mbit(needed_bytes_per_s)} that it needs"
+        )
+        problem = Problem(cause, REMEDY, kind=ProblemKind.SITE_NETWORK)
+        ctx.set_problem(key, problem, until=lambda: member.state is MemberState.ENDED)

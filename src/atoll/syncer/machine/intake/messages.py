@@ -13,8 +13,8 @@ from atoll.syncer.machine.data.same_batches import SameBatches, describe_same_ba
 from atoll.syncer.machine.findings.differences import Differences
 from atoll.syncer.machine.findings.fleet_batch import FleetBatch
 from atoll.syncer.machine.findings.notices import LearnerNotices
-from atoll.syncer.machine.findings.site_networks import SiteNetworks
-from atoll.syncer.machine.findings.skipped_steps import SkippedSteps
+from atoll.syncer.machine.findings.site_networks import review_site_network
+from atoll.syncer.machine.findings.skipped_steps import report_skipped_steps
 from atoll.syncer.machine.intake.departures import Departures
 from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.intake.recipes import Recipes
@@ -61,13 +61,6 @@ class TrainingMessages:
         self._differences = Differences(ctx, roster)
         self._changes = ChangeNotices(ctx)
         self._fleet_batch = FleetBatch(ctx, roster)
-        self._skips = SkippedSteps(ctx)
-        self._site_networks = SiteNetworks(ctx)
-
-    def advance(self) -> None:
-        """End the problems of learners that have recovered or left."""
-        self._skips.advance()
-        self._site_networks.advance()
 
     def handle(self, member: Member, message: TrainingMessage) -> None:
         """Process one message."""
@@ -105,9 +98,9 @@ class TrainingMessages:
             self._compare_setup(member, report)
             self._announce_changes(member)
             round_ns = self._ctx.config.fragments * self._slots.interval_ns
-            self._site_networks.review(member, report.site_network, round_ns)
+            review_site_network(self._ctx, member, report.site_network, round_ns)
             if report.skipped_steps:
-                self._skips.report(member)
+                report_skipped_steps(self._ctx, member)
         return None
 
     def _count_steps(self, member: Member, report: Report) -> None:
