@@ -279,7 +279,7 @@ class Syncer:
             else:
                 changed |= self.slots.merge_handed_over()
         for slot in sorted(self.slots.live.values(), key=lambda slot: slot.number):
-            changed |= self.slots.try_collect(slot)
+            changed |= self.slots.collecting.try_finish(slot)
             changed |= self.slots.merging.try_merge(slot)
         awaits_spares = self.finish.phase is Phase.FINISHED and self._ctx.now_ns < self._shares.spares_until_ns
         if not awaits_spares:

@@ -120,7 +120,6 @@ class Finish:
             self._dismiss_uploaders()
             self._set_deadline()
         if self.phase is Phase.FINAL:
-            self._slots.collecting.final_deadline_ns = self._deadline_ns
             self._slots.open_final()
 
     def move(self, cause: PhaseCause, reason: ReasonCode) -> None:
@@ -254,7 +253,7 @@ class Finish:
     def _set_deadline(self) -> None:
         """Start the timeout of the current phase, and limit how far transfers may extend it."""
         timeout_ns = self._phase_timeout_ns()
-        self._deadline_ns = self._ctx.now_ns + timeout_ns
+        self._move_deadline(self._ctx.now_ns + timeout_ns)
         self._deadline_max_ns = self._ctx.now_ns + EXTENSION_FACTOR_MAX * timeout_ns
         if self.phase is Phase.FINISHED:
             self._deadline_max_ns += self._download_ns()
@@ -327,7 +326,6 @@ class Finish:
         self._dismiss_uploaders()
         self.move(PhaseCause.SETTLED, ReasonCode.ALL_SLOTS_SETTLED)
         self._set_deadline()
-        self._slots.collecting.final_deadline_ns = self._deadline_ns
         self._slots.open_final()
         self._fastest = self._find_fastest()
         for member in self._roster.present():
@@ -410,10 +408,8 @@ class Finish:
     def clock_jumped(self, gap_ns: int) -> None:
         """Extend the deadlines by a time in which nobody could upload, such as a suspension or a recovery."""
         if self._deadline_ns is not None:
-            self._deadline_ns += gap_ns
+            self._move_deadline(self._deadline_ns + gap_ns)
             self._deadline_max_ns += gap_ns
-        if self._slots.collecting.final_deadline_ns is not None:
-            self._slots.collecting.final_deadline_ns += gap_ns
 
     def next_deadline_ns(self) -> int | None:
         """Return when the phase may change because of time alone."""

@@ -31,7 +31,7 @@ class _Deadlines(NamedTuple):
 
 
 class Collecting:
-    """Moves closed slots on to their merge. The argument `final` says whether a slot belongs to the final round."""
+    """Moves closed slots on to their merge."""
 
     def __init__(self, ctx: Context, roster: Roster, outcomes: Outcomes, shards: Shards, timing: SlotTiming) -> None:
         self._ctx = ctx
@@ -45,12 +45,14 @@ class Collecting:
         self._memory_waits = 0
         """Number of slots that waited for memory."""
 
-    def try_finish(self, slot: Slot, *, final: bool) -> bool:
+    def try_finish(self, slot: Slot) -> bool:
         """Stop collecting if enough has arrived or time is up. Return whether the slot moved on."""
         if slot.state is not SlotState.COLLECTING or self._shards.away:
             return False
-        expects_bytes = any(self._is_on_its_way(contribution, final=final) for contribution in slot.participants)
-        if expects_bytes and not self._is_time_up(slot, final=final):
+        expects_bytes = any(
+            self._is_on_its_way(contribution, final=slot.is_final_round) for contribution in slot.participants
+        )
+        if expects_bytes and not self._is_time_up(slot):
             return False
         slot.times.collected_ns = self._ctx.now_ns
         slot.move(SlotCause.COLLECTED)
@@ -60,14 +62,14 @@ class Collecting:
         self._warn_of_memory_wait(slot)
         return True
 
-    def deadlines_ns(self, slot: Slot, *, final: bool) -> list[int]:
+    def deadlines_ns(self, slot: Slot) -> list[int]:
         """Return the times at which a slot may stop collecting without any further event."""
         uploading = [
             contribution for contribution in slot.participants if contribution.state is ContributionState.ANNOUNCED
         ]
         deadlines_ns = [contribution.progress_at_ns + self._config.liveness_timeout_ns for contribution in uploading]
-        if final or not self._config.locked:
-            deadlines_ns.extend(self._deadlines(slot, final=final))
+        if slot.is_final_round or not self._config.locked:
+            deadlines_ns.extend(self._deadlines(slot))
         return deadlines_ns
 
     def _is_on_its_way(self, contribution: Contribution, *, final: bool) -> bool:
@@ -82,11 +84,11 @@ class Collecting:
             return False
         return self._roster.within_timeout(member) if final else member.reachable
 
-    def _is_time_up(self, slot: Slot, *, final: bool) -> bool:
+    def _is_time_up(self, slot: Slot) -> bool:
         waits_for_memory = any(contribution.state is ContributionState.HELD for contribution in slot.participants)
-        if waits_for_memory or (self._config.locked and not final):
+        if waits_for_memory or (self._config.locked and not slot.is_final_round):
             return False
-        deadlines = self._deadlines(slot, final=final)
+        deadlines = self._deadlines(slot)
         counted = [
             contribution
             for contribution in slot.participants
@@ -98,10 +100,10 @@ class Collecting:
         now_ns = self._ctx.now_ns
         return now_ns >= deadlines.latest_ns or (has_quorum and now_ns >= deadlines.with_quorum_ns)
 
-    def _deadlines(self, slot: Slot, *, final: bool) -> _Deadlines:
+    def _deadlines(self, slot: Slot) -> _Deadlines:
         """Return a slot's deadlines. Time that its uploads spent waiting for memory or a shard does not count."""
         deferred_ns = max((contribution.deferred_ns for contribution in slot.participants), default=0)
-        if final:
+        if slot.is_final_round:
             assert self.final_deadline_ns is not None
             deadline_ns = self.final_deadline_ns + deferred_ns
             return _Deadlines(deadline_ns, deadline_ns)

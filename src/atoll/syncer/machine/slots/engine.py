@@ -427,10 +427,6 @@ class SlotEngine:
             if slot.number == self.last:
                 self._ctx.send(member.stream, Finishing(slot.number))
 
-    def try_collect(self, slot: Slot) -> bool:
-        """Stop waiting for a slot's uploads if enough has arrived or time is up. Return whether the slot moved on."""
-        return self.collecting.try_finish(slot, final=slot.number > self.last)
-
     def commit_done(self, number: int) -> None:
         """Apply the commit of a slot, and record how long its merge and commit took."""
         slot = self.merging.commit_done(number)
@@ -465,5 +461,5 @@ class SlotEngine:
             if slot.state is SlotState.GRACE:
                 deadlines.append(slot.times.grace_end_ns)
             elif slot.state is SlotState.COLLECTING:
-                deadlines.extend(self.collecting.deadlines_ns(slot, final=slot.number > self.last))
+                deadlines.extend(self.collecting.deadlines_ns(slot))
         return min((deadline for deadline in deadlines if deadline > self._ctx.now_ns), default=None)
