@@ -7,7 +7,7 @@ r"""The states of one slot.
 closes when all learners have declared that they sent everything.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from atoll.common.state_machine import Table
@@ -171,42 +171,36 @@ def closed_line(slot: Slot, reason: Reason, present: int) -> ClosedLine:
 
 def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> SlotLine:
     """Return the tape line of a settled slot. An empty slot, or one whose merge was dropped, keeps the version."""
-    done = slot.merge
-    if done is None:
-        return SlotLine(
-            now_ns=now_ns,
-            slot=slot.number,
-            fragment=slot.fragment,
-            base=before,
-            version=version,
-            merged=(),
-            update_hash="",
-            delta_norm=0.0,
-            collect_ns=slot.times.collect_ns,
-            merge_ns=0,
-            held_ns=slot.times.held_ns,
-            usual_norm=slot.usual_norm,
-        )
-    plan = slot.plan
-    assert plan is not None
-    rates = plan.rates
-    inputs = zip(slot.inputs, plan.works, plan.weights, strict=True)
-    return SlotLine(
+    empty_line = SlotLine(
         now_ns=now_ns,
         slot=slot.number,
         fragment=slot.fragment,
         base=before,
         version=version,
+        merged=(),
+        update_hash="",
+        delta_norm=0.0,
+        collect_ns=slot.times.collect_ns,
+        merge_ns=0,
+        held_ns=slot.times.held_ns,
+        usual_norm=slot.usual_norm,
+    )
+    done = slot.merge
+    if done is None:
+        return empty_line
+    plan = slot.plan
+    assert plan is not None
+    rates = plan.rates
+    inputs = zip(slot.inputs, plan.works, plan.weights, strict=True)
+    return replace(
+        empty_line,
         merged=tuple(_merged_contribution(contribution, work, weight) for contribution, work, weight in inputs),
         update_hash=done.update_hash,
         delta_norm=done.delta_norm,
-        collect_ns=slot.times.collect_ns,
         merge_ns=slot.times.merge_ns,
         follows=_rounded(done.follows),
         step_norm=done.step_norm,
-        held_ns=slot.times.held_ns,
         exact=slot.is_final_round,
-        usual_norm=slot.usual_norm,
         scale=rates.scale,
         lr=rates.lr,
         momentum=rates.momentum,
