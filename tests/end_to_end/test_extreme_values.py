@@ -36,7 +36,7 @@ from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory import operator_requests
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.options import SyncerOptions
-from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
+from atoll.syncer.persistence.bootstrap import Bootstrap, Opened, run_line
 from atoll.tensors.layout import TensorSpec
 from tests.support.processes.child import Start
 from tests.support.row_requests import rows_request
@@ -173,5 +173,5 @@ def test_first_learner__is_refused_or_opens_a_run_that_can_begin(tmp_path: Path,
             opened = bootstrap.open_run(codec.FROM_LEARNER.read("Hello", lies.encode(hello, [lie])))
             if isinstance(opened, Opened):
                 assert sum(opened.layout.fragment_sizes) < 2**40, f"no disk holds the model of {lie}"
-                bootstrap.first_line(opened, 0)
+                run_line(opened.config, bootstrap.plan, opened.layout)
                 Syncer(opened.config, bootstrap.plan, opened.layout, shards=shards)

@@ -69,7 +69,7 @@ from atoll.syncer.machine_runner import MachineRunner
 from atoll.syncer.memory_budget import memory_for_contributions
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.options import SyncerOptions
-from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
+from atoll.syncer.persistence.bootstrap import Bootstrap, Opened, run_line
 from atoll.syncer.persistence.held_term import HeldTerm
 from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.persistence.model_export import ModelExport, save_locally
@@ -174,14 +174,14 @@ class Leader(StreamListener):
         except BaseException:
             await self._abandon()
             raise
-        await self._close()
+        await self._close(is_run_over=end is TermEnd.OVER)
         return end
 
     def release(self) -> None:
         """Give the term up, so that no successor waits, and close the tape. Raises FencedError."""
         try:
             self.held.fence()
-            self.held.release()
+            terms.release(self._options.run_dir, self.held.term)
         except OSError as error:
             self._show(f"the end of this syncer cannot be recorded: {reason_of(error)}")
         finally:
@@ -207,11 +207,11 @@ class Leader(StreamListener):
     async def _abandon(self) -> None:
         self.lifetime.finish(TermEnd.PAUSED)  # From now on, the machine gets no event.
         try:
-            await self._close()
+            await self._close(is_run_over=False)
         finally:
             self._tape_writer.close()
 
-    async def _close(self) -> None:
+    async def _close(self, *, is_run_over: bool) -> None:
         """Stop the background tasks, end all calls, and close the shards."""
         # The thread that opens the run cannot be canceled, and must not write after the term has ended.
         async with self._opening:
@@ -224,7 +224,7 @@ class Leader(StreamListener):
         if shards is not None:
             shards.leave()
         if self._workers is not None:
-            await self._workers.end(self._show, is_run_over=self.lifetime.end is TermEnd.OVER)
+            await self._workers.end(self._show, is_run_over=is_run_over)
         await self._server.end_role(GOODBYE_S)
         if shards is not None:
             shards.close()
@@ -384,7 +384,7 @@ class Leader(StreamListener):
             stream.close()
             self._streams.log_refusal(stream, result)
             return
-        self._write(self._bootstrap.first_line(result, self._runner.now_ns()), sync=True)
+        self._write(run_line(result.config, self._bootstrap.plan, result.layout, self._runner.now_ns()), sync=True)
         self._begin(result)
         has_init = self._options.init is not None
         self._runner.dispatch(Started(self.held.term.number, has_init, missing_shards=self._shards.missing))

@@ -23,13 +23,6 @@ class Lifetime:
     def has_ended(self) -> bool:
         return self._outcome.done()
 
-    @property
-    def end(self) -> TermEnd | None:
-        """The outcome that was passed to `finish`; None before the end, and after a failure."""
-        if not self._outcome.done() or self._outcome.cancelled() or self._outcome.exception() is not None:
-            return None
-        return self._outcome.result()
-
     async def wait(self) -> TermEnd:
         """Wait for the end, and return its outcome or raise the error."""
         return await self._outcome

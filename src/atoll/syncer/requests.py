@@ -41,7 +41,7 @@ class RequestFile:
             self._apply(request)
             await self._remove_once_stored()
         elif request.stop:
-            await self._remove_request()
+            await asyncio.to_thread(operator_requests.remove_request, self._run_dir)
             self._lifetime.finish(TermEnd.OVER)
 
     async def stop_if_requested(self) -> None:
@@ -53,7 +53,7 @@ class RequestFile:
 
     async def _remove_once_stored(self) -> None:
         await self._tape_writer.all_stored()
-        await self._remove_request()
+        await asyncio.to_thread(operator_requests.remove_request, self._run_dir)
 
     def _apply(self, request: operator_requests.OperatorRequest) -> None:
         if request.note:
@@ -63,6 +63,3 @@ class RequestFile:
             self._runner.dispatch(StopRequested())
         else:
             self._runner.dispatch(SettingsRequested(request.name, tuple(request.changes.items())))
-
-    async def _remove_request(self) -> None:
-        await asyncio.to_thread(operator_requests.remove_request, self._run_dir)

@@ -4,7 +4,7 @@ The driver uses this to refuse impossible runs. Once a run has begun, its state 
 """
 
 import platform
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
@@ -228,15 +228,11 @@ class Bootstrap:
             lines.append(f"steps={asked.steps} is rounded up to {rounded.steps}, a whole number of slots")
         return tuple(line for line in lines if line is not None)
 
-    def first_line(self, opened: Opened, now_ns: int) -> RunLine:
-        """Return the first tape line of the run."""
-        return replace(run_line(opened.config, self.plan, opened.layout), now_ns=now_ns)
 
-
-def run_line(config: RunConfig, plan: Plan, layout: Layout) -> RunLine:
+def run_line(config: RunConfig, plan: Plan, layout: Layout, now_ns: int = 0) -> RunLine:
     """Return the first tape line of a run that begins now."""
     return RunLine(
-        now_ns=0,
+        now_ns=now_ns,
         wall_time=datetime.now(UTC).isoformat(timespec="seconds"),
         settings=config.to_dict(),
         plan=plan,

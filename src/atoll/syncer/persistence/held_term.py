@@ -69,7 +69,3 @@ class HeldTerm:
                 if time.monotonic() > written_s + CUT_OFF_S:
                     written_s = time.monotonic()
                     on_cut_off()
-
-    def release(self) -> None:
-        """Record that this syncer ends on purpose."""
-        terms.release(self._path, self.term)
