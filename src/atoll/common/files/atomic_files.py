@@ -114,7 +114,8 @@ def write_atomic(path: Location, data: Data, *, sync: bool = True, private: bool
         path.put(bytes(data))
         return
     mode = 0o600 if private else 0o644
-    with _temporary_file(path, data, sync=sync, mode=mode) as temporary_path:
+    with temporary_beside(path) as temporary_path:
+        create_file(temporary_path, data, sync=sync, mode=mode)
         os.replace(temporary_path, path)
     if sync:
         sync_directory(path.parent)
@@ -129,8 +130,7 @@ def replacing(path: Location, *, sync: bool = True, beside: Location | None = No
         sync: Sync its directory afterward. The block must sync the file itself.
         beside: Put the temporary file next to this path, for example because the folder of `path` does not exist yet.
     """
-    temporary_path = _temporary_name(local_folder(beside or path))
-    try:
+    with temporary_beside(local_folder(beside or path)) as temporary_path:
         if isinstance(path, BucketPath):
             temporary_path.parent.mkdir(parents=True, exist_ok=True)
             yield temporary_path
@@ -138,22 +138,16 @@ def replacing(path: Location, *, sync: bool = True, beside: Location | None = No
         else:
             yield temporary_path
             os.replace(temporary_path, path)
-    finally:
-        with contextlib.suppress(OSError):
-            temporary_path.unlink(missing_ok=True)
     if sync:
         sync_directory(path.parent)
-
-
-def _temporary_name(path: Path) -> Path:
-    return path.with_name(f".{path.name}.{secrets.token_hex(4)}.aside")
 
 
 def create_exclusively(path: Location, data: Data) -> bool:
     """Create `path` with `data`, atomically and durably. Returns False, without changes, if it exists."""
     if isinstance(path, BucketPath):
         return path.create(bytes(data))
-    with _temporary_file(path, data, sync=True) as temporary_path:
+    with temporary_beside(path) as temporary_path:
+        create_file(temporary_path, data)
         try:
             os.link(temporary_path, path)  # Unlike a rename, a link fails if `path` exists.
         except FileExistsError:
@@ -161,7 +155,9 @@ def create_exclusively(path: Location, data: Data) -> bool:
         except OSError as error:
             if error.errno not in NO_LINK_ERRORS:
                 raise
-            if not _create_without_link(path, data):
+            try:
+                create_file(path, data)
+            except FileExistsError:
                 return False
     sync_directory(path.parent)
     return True
@@ -223,32 +219,22 @@ def _try_link(source: Path, to: Path) -> bool:
     return True
 
 
-def _create_without_link(path: Path, data: Data) -> bool:
-    """Create a file unless it exists, without using a hard link. Readers may see an incomplete file."""
-    try:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
-    except FileExistsError:
-        return False
+def create_file(path: Path, data: Data, *, sync: bool = True, mode: int = 0o644) -> None:
+    """Create a file, or raise FileExistsError. Readers may see an incomplete file."""
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         write_all(fd, data)
-        os.fsync(fd)
+        if sync:
+            os.fsync(fd)
     finally:
         os.close(fd)
-    return True
 
 
 @contextlib.contextmanager
-def _temporary_file(path: Path, data: Data, *, sync: bool, mode: int = 0o644) -> Iterator[Path]:
-    """Write `data` to a temporary file beside `path`, which is removed after the block."""
-    temporary_path = _temporary_name(path)
+def temporary_beside(path: Path) -> Iterator[Path]:
+    """Yield an unused path beside `path`. Any file there is removed after the block."""
+    temporary_path = path.with_name(f".{path.name}.{secrets.token_hex(4)}.aside")
     try:
-        fd = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        try:
-            write_all(fd, data)
-            if sync:
-                os.fsync(fd)
-        finally:
-            os.close(fd)
         yield temporary_path
     finally:
         with contextlib.suppress(OSError):

@@ -4,20 +4,17 @@ Each check uses a temporary file. A missing feature that a run depends on is an 
 fallback, and a warning states its cost.
 """
 
-import contextlib
 import fcntl
 import os
-import secrets
-from collections.abc import Iterator
 from pathlib import Path
 
-from atoll.common.files.atomic_files import UNSUPPORTED_ERRORS, sync_directory, write_all
+from atoll.common.files.atomic_files import UNSUPPORTED_ERRORS, create_file, sync_directory, temporary_beside
 from atoll.errors import RunError
 
 
 def check_filesystem(folder: Path) -> list[str]:
     """Return warnings for the user. Raises RunError if `folder` cannot hold a run."""
-    with _probe_file(folder) as path:
+    with temporary_beside(folder / "probe") as path:
         _check_required(folder, path)
         warnings = []
         if not _supports_locks(path):
@@ -29,25 +26,10 @@ def check_filesystem(folder: Path) -> list[str]:
     return [f"the file system of {folder}: {'; '.join(warnings)}"]
 
 
-@contextlib.contextmanager
-def _probe_file(folder: Path) -> Iterator[Path]:
-    path = folder / f".probe.{secrets.token_hex(4)}.aside"
-    try:
-        yield path
-    finally:
-        with contextlib.suppress(OSError):
-            path.unlink(missing_ok=True)
-
-
 def _check_required(folder: Path, path: Path) -> None:
     """Check exclusive creation and sync, on which the tape and the terms depend."""
     try:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
-        try:
-            write_all(fd, b"1")
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        create_file(path, b"1")
     except OSError as error:
         if error.errno not in UNSUPPORTED_ERRORS:
             raise
