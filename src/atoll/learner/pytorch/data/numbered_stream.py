@@ -7,6 +7,7 @@ the first before any training, and later ones ever more rarely.
 
 import itertools
 import logging
+import math
 import time
 import zlib
 from collections.abc import Iterator
@@ -63,11 +64,17 @@ def check_ranks_differ(window: Window, leases: Leases) -> None:
         )
 
 
-def begins_window(batch_number: int) -> bool:
-    """Return whether this batch is the first of one of the windows 1, 2, 3, 4, 6, 8, 12, 16, 24, ..."""
+def begins_window(batch_number: int, pass_length: int) -> bool:
+    """Return whether a batch begins one of the windows 1, 2, 3, 4, 6, 8, 12, 16, 24, ..., or one of the second pass.
+
+    Streams often begin to differ there. Its first batch shows that soonest, but only to sites with the same length. So
+    the next regular window is compared too.
+    """
     window_number, offset = divmod(batch_number, WINDOW_BATCHES)
     lowest_bit = window_number & -window_number
-    return offset == 0 and window_number > 0 and window_number // lowest_bit in (1, 3)
+    if batch_number == 0 or offset:
+        return 0 < batch_number == pass_length
+    return window_number // lowest_bit in (1, 3) or window_number == math.ceil(pass_length / WINDOW_BATCHES)
 
 
 class NumberedStream:
@@ -90,7 +97,8 @@ class NumberedStream:
         self._dataset = DataSet(ROWS_MAX, window_fingerprint(window), is_strict=verify, layout=layout)
         self._feed: RowFeed | None = None
         self._next_number = 0
-        self._window: Window = []
+        self._windows: dict[int, Window] = {}
+        """The unfinished windows, by the number of their first batch."""
         self._has_warned = False
         self._rollbacks = leases.setup.rollbacks()
         self.batches = self._leased_batches()
@@ -128,17 +136,17 @@ class NumberedStream:
         number = self._next_number
         self._next_number += 1
         if self._dataset.is_strict and self._leases.setup.rank == 0:
-            self._add_to_window(number, batch, feed)
+            self._add_to_windows(number, batch, feed)
         return batch
 
-    def _add_to_window(self, number: int, batch: Any, feed: RowFeed) -> None:
-        if self.length and number == self.length:  # Streams often begin to differ with their second pass.
-            self._window = [fields_of(batch)]
-        elif self._window or begins_window(number):
-            self._window.append(fields_of(batch))
-        if len(self._window) == WINDOW_BATCHES:
-            feed.report_window(number + 1 - WINDOW_BATCHES, window_fingerprint(self._window))
-            self._window = []
+    def _add_to_windows(self, number: int, batch: Any, feed: RowFeed) -> None:
+        if begins_window(number, self.length):
+            self._windows[number] = []
+        for first_number, window in list(self._windows.items()):
+            window.append(fields_of(batch))
+            if len(window) == WINDOW_BATCHES:
+                feed.report_window(first_number, window_fingerprint(window))
+                del self._windows[first_number]
 
     def _skip_to(self, number: int, feed: RowFeed) -> None:
         """Discard the batches of other learners, and say how long that takes if it is long."""
