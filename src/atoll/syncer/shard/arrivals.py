@@ -65,6 +65,8 @@ class InspectedRange(NamedTuple):
     """Sums of squares per segment and block. They are all finite if and only if all values are."""
     sketch: np.ndarray | None
     """Random projection of parameters; None for buffers."""
+    decoded_digest: bytes = b""
+    """Digest of the values of a quantized range, if an audit needs it."""
 
     @property
     def is_finite(self) -> bool:
@@ -123,6 +125,8 @@ class Arrival:
     """The payload format, "bf16" or "fp32"."""
     admission: int = 0
     """Number of the syncer's request for these bytes: `Accept.admission` or `ExpectValues.turn`."""
+    is_audited: bool = False
+    """Whether the run keeps it. An audit has only the decoded values, and so needs their digests."""
     payload: np.ndarray | None = None
     """The bytes, allocated when the first ones arrive."""
     coded_bytes: int = 0
@@ -135,6 +139,8 @@ class Arrival:
     seal: bytes = b""
     """The sender's digests of all ranges; empty until they arrive."""
     complete: bool = False
+    digests: bytes = b""
+    """The digests by which the tape knows the complete upload."""
     norms: tuple[float, ...] = ()
     """Norm of each parameter, once the upload is complete."""
     _checks: dict[int, asyncio.Future[InspectedRange]] = field(default_factory=dict)
@@ -207,8 +213,10 @@ class Arrival:
         grid = self.grid
 
         def decode(index: int, frame: memoryview) -> InspectedRange:
-            decode_range(frame, None, grid.ranges[index], payload[grid.bytes_of(index)].view(np.uint16))
-            return inspect_range(payload, grid, index, self.kind, frame)
+            values = payload[grid.bytes_of(index)]
+            decode_range(frame, None, grid.ranges[index], values.view(np.uint16))
+            inspected = inspect_range(payload, grid, index, self.kind, frame)
+            return inspected._replace(decoded_digest=digest(values.data)) if self.is_audited else inspected
 
         try:
             frames, rest = frames_of(code.data, grid)
@@ -245,6 +253,7 @@ class Arrival:
             if self.complete:
                 self.payload = payload
                 self._decoding = None
+                self.digests = b"".join(result.decoded_digest or result.digest for result in inspected)
                 return inspected if is_intact else ()
             self._forget(damaged_ranges)
             return None

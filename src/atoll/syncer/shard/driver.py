@@ -47,7 +47,7 @@ from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import NOTHING, FragmentValues, Published
 from atoll.syncer.shard.worker_thread import WorkerThread
-from atoll.tensors.hashing import digest_text, payload_identity, range_digests
+from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import values_of
 
@@ -164,7 +164,8 @@ class ShardDriver:
                 ContributionArrived(action.id, "", hash_ok=True, finite=True, norm=0.0, admission=action.admission)
             )
             return
-        self._service.uploads.accept(Arrival(action.id, action.announce, grid, kind, admission=action.admission))
+        is_audited = self._audit_folder is not None
+        self._service.uploads.accept(Arrival(action.id, action.announce, grid, kind, action.admission, is_audited))
 
     def _retry_if_failed(self, what: str, result: object, retry: Callable[[], None]) -> bool:
         """Return whether a job's result is an OSError. If so, log `what` once, and call `retry` later."""
@@ -257,7 +258,7 @@ class ShardDriver:
             arrival.norms = tensor_norms(arrival.grid.ranges, inspected) if sound and finite else ()
             event = ContributionArrived(
                 key,
-                self._hash_of(arrival, inspected),
+                self._merger.hash_text(arrival.digests),
                 hash_ok=sound,
                 finite=finite,
                 norm=norm(tensor_norm * tensor_norm for tensor_norm in arrival.norms),
@@ -270,14 +271,6 @@ class ShardDriver:
             self._restore(self._value_requests[key.fragment], arrival.payload)
         else:
             self._dispatch(ValuesArrived(key.fragment, arrival.admission, sound=False))
-
-    def _hash_of(self, arrival: Arrival, inspected: Sequence[InspectedRange]) -> str:
-        """Return the hash of the bytes that arrived. An audit has only the decoded values, and needs their hash."""
-        digests = [result.digest for result in inspected]
-        if inspected and arrival.coded_bytes and self._audit_folder is not None:
-            assert arrival.payload is not None
-            digests = range_digests(arrival.payload.data, arrival.grid.cuts)
-        return self._merger.hash_text(b"".join(digests))
 
     # ------------------------------------------------------------ merge and serve
 
@@ -342,7 +335,7 @@ class ShardDriver:
                 arrival.announce,
                 arrival.payload.data,
                 arrival.kind,
-                payload_identity(arrival.payload.data, arrival.grid.cuts),
+                digest_text(arrival.digests),
                 parameter_bytes,
                 kept_part,
             )
