@@ -359,8 +359,8 @@ class Leader(StreamListener):
         if isinstance(self._run.shards, RemoteShards):
             self._run.shards.set_tickets(tickets)
 
-    def lock_out(self, site: str, message: str, is_revoked: bool) -> None:
-        self._runner.dispatch(SiteLockedOut(site, message, is_revoked))
+    def lock_out(self, event: SiteLockedOut) -> None:
+        self._runner.dispatch(event)
 
     # ------------------------------------------------------------ start of the run
 

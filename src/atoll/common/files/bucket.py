@@ -402,6 +402,17 @@ def is_unreachable(error: BaseException) -> bool:
     return error.__cause__ is not None and is_unreachable(error.__cause__)
 
 
+def is_present(path: Location) -> bool:
+    """Like `path.exists()`, but raise OSError if the store cannot tell. Python's own method would return False."""
+    if isinstance(path, BucketPath):
+        return path.exists()
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
+
+
 def poll_s(path: Location, usual_s: float) -> float:
     """Return the polling interval for a store. A bucket is polled less often, because each request costs money."""
     return usual_s if isinstance(path, Path) else max(usual_s, POLL_MIN_S)

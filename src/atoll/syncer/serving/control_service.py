@@ -14,6 +14,7 @@ from atoll.protocol.messages import Announce, Hello, LearnerMessage, RefusalKind
 from atoll.protocol.validation import WireError
 from atoll.protocol.versions import protocol_fault
 from atoll.storage.directory.site_tickets import SiteTicket
+from atoll.syncer.machine.events import SiteLockedOut
 from atoll.syncer.serving.access import caller_address, caller_site, name_fault
 from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.serving.refusal_log import RefusalLog
@@ -85,7 +86,7 @@ class StreamListener:
     def set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
         """Handle a change of the sites' tickets."""
 
-    def lock_out(self, site: str, message: str, is_revoked: bool) -> None:
+    def lock_out(self, event: SiteLockedOut) -> None:
         """End the sessions of a site whose ticket is no longer valid."""
 
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import psutil
 
 from atoll.common.files.atomic_files import write_atomic
-from atoll.common.files.bucket import Location, local_folder
+from atoll.common.files.bucket import Location, is_present, local_folder
 from atoll.errors import ConfigError, JoinError
 from atoll.protocol.channel import addresses_in, format_address, load_token, parse_address, parse_url
 from atoll.protocol.ticket import OVER, TICKET_FILE, Ticket, is_over, ticket_in
@@ -79,18 +79,26 @@ def credentials_of(run_dir: Location, *, create: bool = True) -> Credentials:
     """
     own = environment_credentials()
     if own.token and is_revoked(run_dir, digest_of(own.token)):
-        return own._replace(token=new_token() if is_over(run_dir) else ticket_in(run_dir).token)
+        return own._replace(token=_replacement_token(run_dir))
     if own.token:
         return own
     if own.tls:
         raise ConfigError(f"{CREDENTIALS}={os.environ[CREDENTIALS]!r} has no token; add one, or unset that variable")
-    if (run_dir / KEY_FILE).exists() and not (create and is_over(run_dir)):
+    if is_present(run_dir / KEY_FILE) and not (create and is_over(run_dir)):
         access = ticket_in(run_dir).access
         tls = Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes())
         return Credentials(access.token or new_token(), tls)
     if not create:
         raise ConfigError(f"{run_dir} has no credentials; start its syncer first, or set {CREDENTIALS} for both")
     return Credentials(new_token(), new_certificate())
+
+
+def _replacement_token(run_dir: Location) -> str:
+    """Return the token in the run's ticket, or a new one if that has none that is valid."""
+    if is_over(run_dir) or not is_present(run_dir / TICKET_FILE):
+        return new_token()
+    token = ticket_in(run_dir).token
+    return new_token() if is_revoked(run_dir, digest_of(token)) else token
 
 
 def new_token() -> str:

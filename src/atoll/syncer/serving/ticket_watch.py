@@ -20,6 +20,7 @@ from atoll.storage.directory.site_tickets import (
     read_site_ticket,
     read_site_tickets,
 )
+from atoll.syncer.machine.events import SiteLockedOut
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.serving.access import invalid_text
@@ -58,7 +59,7 @@ def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
 
 
 class TicketWatch:
-    """Calls `on_locked_out(site, message, is_revoked)` for each ticket that has ended, then `on_change(tickets)`.
+    """Calls `on_locked_out` for each ticket that has ended, then `on_change(tickets)`.
 
     With `owner_digest`, the tickets include the owner's. It has that digest until that is revoked.
     """
@@ -67,7 +68,7 @@ class TicketWatch:
         self,
         run_dir: Location,
         on_change: Callable[[tuple[SiteTicket, ...]], None],
-        on_locked_out: Callable[[str, str, bool], None],
+        on_locked_out: Callable[[SiteLockedOut], None],
         owner_digest: str | None = None,
     ) -> None:
         self._owner_digest = owner_digest
@@ -145,10 +146,11 @@ class TicketWatch:
             old = before.get(site)
             new = tickets.get(site)
             if new is None:
-                self._on_locked_out(site, invalid_text(site, None), False)
+                self._on_locked_out(SiteLockedOut(site, invalid_text(site, None), is_revoked=False))
                 continue
             is_replaced = old is not None and old.digest != new.digest
             has_become_invalid = new != old and new.state != TicketState.VALID
             if is_replaced or has_become_invalid:
-                self._on_locked_out(site, invalid_text(site, new.state), new.state == TicketState.REVOKED)
+                text = invalid_text(site, new.state)
+                self._on_locked_out(SiteLockedOut(site, text, is_revoked=new.state == TicketState.REVOKED))
         self._on_change(tuple(tickets.values()))
