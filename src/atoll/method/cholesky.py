@@ -1,7 +1,7 @@
 """Solves a positive definite system in fp32, tile by tile.
 
 NumPy's `linalg` computes in fp64 and cannot reuse a factorization, and SciPy's wrappers hold the GIL. So LAPACK only
-inverts the small tiles on the diagonal. Nearly all other work is `matmul`, which runs in fp32 and releases the GIL.
+inverts small blocks on the diagonal. Nearly all other work is `matmul`, which runs in fp32 and releases the GIL.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,6 +11,7 @@ from typing import Any, cast
 import numpy as np
 
 TILE_ROWS = 256
+LAPACK_ROWS_MAX = 32
 JOB_ROWS = 512
 """Rows below a diagonal tile that a thread eliminates at once."""
 
@@ -72,8 +73,23 @@ class Cholesky:
 
 
 def _inverse(tile: np.ndarray) -> np.ndarray:
-    root_inverse = np.linalg.inv(np.linalg.cholesky(tile.astype(np.float64)))
+    root_inverse = _root_inverse(tile.astype(np.float64))
     return cast(np.ndarray, root_inverse.T @ root_inverse)
+
+
+def _root_inverse(matrix: np.ndarray) -> np.ndarray:
+    """Return L^-1, where L L^T is a matrix with this lower triangle. `inv` ignores that L is triangular, and is slow."""
+    if len(matrix) <= LAPACK_ROWS_MAX:
+        return np.linalg.inv(np.linalg.cholesky(matrix))
+    half = len(matrix) // 2
+    upper = _root_inverse(matrix[:half, :half])
+    root_below = matrix[half:, :half] @ upper.T
+    lower = _root_inverse(matrix[half:, half:] - root_below @ root_below.T)
+    result = np.zeros_like(matrix)
+    result[:half, :half] = upper
+    result[half:, :half] = -lower @ (root_below @ upper)
+    result[half:, half:] = lower
+    return result
 
 
 def _product(matrix: np.ndarray, columns: np.ndarray) -> np.ndarray:

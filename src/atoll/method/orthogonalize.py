@@ -95,7 +95,7 @@ def orthogonalize(band: BandValues, power: float, map_jobs: MapJobs = map_serial
     zero = center * sqrt(gain)
     try:
         gram = _normalized_gram(band.delta, norm, map_jobs)
-        gram[np.diag_indices_from(gram)] += pole
+        np.fill_diagonal(gram, gram.diagonal() + pole)
         factorization = Cholesky(gram, map_jobs)
     except np.linalg.LinAlgError, MemoryError:
         return
