@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
+import peft
 import pytest
 import torch
 from safetensors.torch import load_file, save_file, save_model
@@ -13,6 +15,8 @@ from transformers import (
     AutoTokenizer,
     BartConfig,
     BartForConditionalGeneration,
+    MixtralConfig,
+    MixtralForCausalLM,
     PreTrainedModel,
     ViTConfig,
     ViTForImageClassification,
@@ -21,6 +25,7 @@ from transformers import (
 from atoll.cli.main import main
 from atoll.control.following import Reading, RunActivity
 from atoll.errors import RunError
+from atoll.export.pretrained import load_merged_model
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
@@ -50,6 +55,22 @@ def tiny_vit(seed: int = 0) -> PreTrainedModel:
     return ViTForImageClassification(ViTConfig(**sizes, image_size=4, patch_size=2))
 
 
+def small_mixtral(seed: int = 0) -> PreTrainedModel:
+    """Return a model whose experts transformers fuses when it loads them, and splits when it saves them."""
+    torch.manual_seed(seed)
+    sizes = {"hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 2, "num_local_experts": 4}
+    return MixtralForCausalLM(MixtralConfig(**sizes, vocab_size=256, num_attention_heads=2, num_key_value_heads=2))
+
+
+def mapped_file_of(tensor: torch.Tensor) -> str:
+    """Return the path of the file that backs a tensor's memory, or "" if that memory is anonymous."""
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        start, stop = (int(address, 16) for address in line.split()[0].split("-"))
+        if start <= tensor.data_ptr() < stop and "/" in line:
+            return line[line.index("/") :]
+    return ""
+
+
 def export(model: torch.nn.Module, folder: Path, to: str = "out") -> int:
     """Export what a run of `model` would leave, like the model in `folder`/like; return the exit status."""
     tensors = ModelTensors(model)
@@ -69,6 +90,50 @@ def test_models_with_tied_or_renamed_tensors(build, tmp_path: Path) -> None:
     build(0).save_pretrained(tmp_path / "like")
     assert export(build(1), tmp_path) == 0
     assert_exported(build(1), tmp_path)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("run_dtype", [torch.float32, torch.bfloat16])
+def test_large_tensors__are_saved_from_mapped_files(run_dtype: torch.dtype, tmp_path: Path, monkeypatch) -> None:
+    def record_and_save(tensors: dict[str, torch.Tensor], *args, **options) -> None:
+        files.update({name: mapped_file_of(tensor) for name, tensor in tensors.items() if tensor.dim() == 2})
+        assert {tensor.dtype for tensor in tensors.values()} == {torch.float32}
+        save_file(tensors, *args, **options)
+
+    files: dict[str, str] = {}
+    small_mixtral(0).bfloat16().save_pretrained(tmp_path / "like")
+    model = small_mixtral(1).to(run_dtype)
+    model.model.layers[0] = small_mixtral(0).bfloat16().model.layers[0].requires_grad_(False)
+    monkeypatch.setattr("transformers.modeling_utils.safe_save_file", record_and_save)
+    assert export(model, tmp_path) == 0
+    assert_exported(model.float(), tmp_path)
+    assert [name for name, file in files.items() if not file and not name.endswith(".gate.weight")] == []
+    assert files["lm_head.weight"].endswith("run.safetensors") == (run_dtype is torch.float32)
+
+
+@pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`")
+def test_an_adapter__only_what_its_folder_holds_becomes_fp32(tmp_path: Path) -> None:
+    small_mixtral().bfloat16().save_pretrained(tmp_path / "base")
+    base = MixtralForCausalLM.from_pretrained(tmp_path / "base")
+    model = peft.get_peft_model(base, peft.LoraConfig(target_modules=["q_proj", "embed_tokens"]))
+    model.save_pretrained(tmp_path / "like")
+    assert export(model, tmp_path) == 0
+    expected = load_file(tmp_path / "like/adapter_model.safetensors")
+    assert any(tensor.dtype is torch.bfloat16 for tensor in expected.values()), "the base's embedding is saved too"
+    found = load_file(tmp_path / "out/adapter_model.safetensors")
+    torch.testing.assert_close(found, {name: tensor.float() for name, tensor in expected.items()}, rtol=0, atol=0)
+    merged = load_merged_model(tmp_path / "run.safetensors", str(tmp_path / "like"), tmp_path / "like")
+    assert merged.lm_head.weight.dtype is torch.bfloat16
+
+
+def test_a_full_disk__during_the_conversion_to_fp32__is_one_line(tmp_path: Path, monkeypatch, capsys) -> None:
+    tiny_gpt2().save_pretrained(tmp_path / "like")
+    monkeypatch.setattr("atoll.learner.pytorch.load.DISK_COPY_BYTES_MIN", 1)
+    full = Mock(side_effect=OSError(28, "No space left on device"))
+    monkeypatch.setattr("atoll.learner.pytorch.load.TemporaryFile", full)
+    assert export(tiny_gpt2().bfloat16(), tmp_path) != 0
+    assert "No space left on device; free some disk space" in capsys.readouterr().err.splitlines()[-1]
+    assert not (tmp_path / "out").exists()
 
 
 def test_a_folder_with_both_names_of_a_tied_tensor(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Writes a model as a folder that Hugging Face's `from_pretrained` loads, for `atoll export --like`."""
 
+import os
 import re
 import shutil
 from collections import Counter
@@ -74,12 +75,16 @@ def _save_converted(converter: Converter, file: Path, folder: Path, file_bytes_m
 
 
 def _save_like(like: str, template: Path, file: Path, folder: Path, file_bytes_max: int) -> None:
-    model = load_merged_model(file, like, template)
-    shutil.copytree(template, folder, ignore=shutil.ignore_patterns(*SKIPPED_FILES, "checkpoint-*"))
-    is_transformers_model = hasattr(type(model), "config_class")
-    # Adapters and Sentence Transformers have no option to split their weights into several files.
-    size_option = {"max_shard_size": file_bytes_max} if is_transformers_model else {}
-    model.save_pretrained(str(folder), **size_option)
+    from atoll.learner.pytorch.load import CopiesOnDisk
+
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # CopiesOnDisk does not reach transformers' loading threads.
+    with CopiesOnDisk(folder.parent):
+        model = load_merged_model(file, like, template)
+        shutil.copytree(template, folder, ignore=shutil.ignore_patterns(*SKIPPED_FILES, "checkpoint-*"))
+        is_transformers_model = hasattr(type(model), "config_class")
+        # Adapters and Sentence Transformers have no option to split their weights into several files.
+        size_option = {"max_shard_size": file_bytes_max} if is_transformers_model else {}
+        model.save_pretrained(str(folder), **size_option)
 
 
 def folder_of(like: str) -> Path:
@@ -98,14 +103,16 @@ def folder_of(like: str) -> Path:
 
 def load_merged_model(file: Path, like: str, template: Path) -> Any:
     """Return the model `like` with the values of `file`. Tensors that the file lacks keep their pretrained values."""
-    from atoll.learner.pytorch.load import load_tensors, reading
+    from atoll.learner.pytorch.load import map_tensors, reading
 
     with reading(file) as weights:
         names = weights.names()
         try:
             model = _build_model(like, template, names)
             trained = _trained_part(model, names)
-            untrained = load_tensors(trained, weights, _inner_names(names, trained), file)
+            untrained = map_tensors(trained, weights, _inner_names(names, trained), file)
+            if not hasattr(model, "peft_config"):
+                model.float()
         except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
             remedy = _remedy_for(names, program_hint(weights.metadata.get("settings", "")))
             raise ConfigError(
@@ -161,16 +168,14 @@ def _remedy_for(names: Sequence[str], hint: str | None) -> str:
 
 
 def _build_model(like: str, template: Path, names: Sequence[str]) -> Any:
-    """Return the model `like` in fp32. Its `save_pretrained` is needed, because that may rename tensors."""
+    """Return the model `like`. Its `save_pretrained` is needed, because that may rename tensors."""
     # The tensors of a Sentence Transformer have names such as "0.auto_model.embeddings.weight".
     is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in names)
     if is_numbered:
-        model = _sentence_transformer(like)
-    elif (template / "adapter_config.json").exists():
-        model = _with_adapter(like)
-    else:
-        model = _transformer(like)
-    return model.float()
+        return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
+    if (template / "adapter_config.json").exists():
+        return _with_adapter(like)
+    return _transformer(like)
 
 
 def _transformer(like: str) -> Any:
@@ -183,11 +188,13 @@ def _transformer(like: str) -> Any:
 def _with_adapter(like: str) -> Any:
     peft = import_module("peft")
     config = peft.PeftConfig.from_pretrained(like)
-    return peft.get_peft_model(_transformer(config.base_model_name_or_path), config)
-
-
-def _sentence_transformer(like: str) -> Any:
-    return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
+    model = peft.get_peft_model(_transformer(config.base_model_name_or_path), config)
+    # Only what the adapter's folder holds needs fp32. That may include embeddings and biases of the base.
+    saved_addresses = {tensor.data_ptr() for tensor in peft.get_peft_model_state_dict(model).values()}
+    for tensor in model.state_dict(keep_vars=True).values():
+        if tensor.is_floating_point() and tensor.data_ptr() in saved_addresses:
+            tensor.data = tensor.data.float()
+    return model
 
 
 def _rank_prefixes(names: Sequence[str], model: Any) -> list[tuple[str, int]]:

@@ -93,7 +93,7 @@ class TitanRecipe:
             for name, tensor in self._adapter.to_hf(layer).items():
                 if part and size_bytes + tensor.nbytes > file_bytes_max:
                     yield part
-                    part = {}
+                    part.clear()  # The caller still refers to it while the next one fills.
                     size_bytes = 0
                 part[name] = tensor.clone(memory_format=torch.contiguous_format)  # Fused tensors share their memory.
                 size_bytes += tensor.nbytes

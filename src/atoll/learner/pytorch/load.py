@@ -1,25 +1,30 @@
 """`atoll.load`: loads a model file of a run into a model."""
 
+import ctypes
 import logging
+import mmap
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
-from torch import nn
+from safetensors.torch import load_file
+from torch import Tensor, nn
 
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
-from atoll.learner.pytorch.names import ModelTensors
 from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of
 from atoll.learner.ranks.union import KEEP_NAMES
 from atoll.storage.migrations.fabric_names import FABRIC_PREFIX
-from atoll.storage.models.weight_files import WeightFiles, open_weights
+from atoll.storage.models.weight_files import WeightFiles, files_of, open_weights
 
+COPYING_FUNCTIONS = (torch.cat, torch.stack, Tensor.contiguous, Tensor.float, Tensor.to)  # as used by transformers
+DISK_COPY_BYTES_MIN = 2**16
 _log = logging.getLogger("atoll")
 
 
@@ -50,10 +55,21 @@ def load(
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     check_local("file", file, DOWNLOAD_FIRST)
     path = Path(file)
-    names = GlobalNames(model, experts, tied)
+    held = HeldBlocks(model, GlobalNames(model, experts, tied))
     with reading(path) as weights:
         stored_names = {name.removeprefix(FABRIC_PREFIX): name for name in weights.names()}
-        missing = load_tensors(model, weights, stored_names, path, names)
+        sources = _match_stored_names(held, weights, stored_names, path)
+        for local_name, stored_name in sources.items():
+            for block in held.blocks(local_name, stored_name):
+                values = (
+                    block.region.of(weights.get_slice(stored_name))
+                    if block.region.shape
+                    else weights.get_tensor(stored_name)
+                )
+                with torch.no_grad():
+                    held[block.key].copy_(values)
+            held.release([local_name])
+    missing = _names_without_source(held, sources)
     if missing:
         listed = ", ".join(missing[:3]) + (", ..." if len(missing) > 3 else "")
         _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(missing), listed)
@@ -69,43 +85,47 @@ def reading(path: Path) -> Iterator[WeightFiles]:
         raise RunError(f"{path} cannot be read: {' '.join(str(error).split())}") from error
 
 
-def load_tensors(
-    model: nn.Module,
-    weights: WeightFiles,
-    stored_names: Mapping[str, str],
-    path: Path,
-    names: GlobalNames | None = None,
-) -> list[str]:
-    """Copy a file's tensors into a model, and return the names of the model's tensors that the file lacks.
-
-    Args:
-        model: The model, or this rank's part of it.
-        weights: The opened file.
-        stored_names: The name in `weights` for each name in the whole model.
-        path: The file's path, for errors.
-        names: Translates local names into those of the whole model. Default: they are the same.
-
-    Raises:
-        LayoutError: A tensor does not fit. The model is unchanged then.
-    """
-    weights.check_complete(path)
-    held = HeldBlocks(model, names)
+def map_tensors(model: nn.Module, weights: WeightFiles, stored_names: Mapping[str, str], path: Path) -> list[str]:
+    """Point a whole model's tensors at the mapped files of `weights`. Return the names of those that the files lack."""
+    held = HeldBlocks(model)
     sources = _match_stored_names(held, weights, stored_names, path)
+    # `weights` maps a whole file again every few tensors, and we would keep all those maps alive.
+    mapped = {name: values for file in files_of(path) for name, values in load_file(file).items()}
+    with reading(path) as current:
+        if current.metadata != weights.metadata:
+            raise RunError(f"{path} was replaced while it was read; export it again")
     for local_name, stored_name in sources.items():
-        for block in held.blocks(local_name, stored_name):
-            values = (
-                block.region.of(weights.get_slice(stored_name))
-                if block.region.shape
-                else weights.get_tensor(stored_name)
-            )
-            with torch.no_grad():
-                held[block.key].copy_(values)
-        held.release([local_name])
-    model_tensors = ModelTensors(model)
-    loaded_ids = {id(model_tensors[local_name]) for local_name in sources}
-    return sorted(
-        held.names.name(local_name) for local_name, tensor in model_tensors.items() if id(tensor) not in loaded_ids
-    )
+        tensor = held.tensor(local_name)
+        tensor.data = mapped[stored_name].to(torch.float32 if tensor.is_floating_point() else tensor.dtype)
+    return _names_without_source(held, sources)
+
+
+class CopiesOnDisk(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+    """Within this context, large copies of tensors move to nameless mapped files, whose pages the kernel can drop."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        is_copy = func in COPYING_FUNCTIONS and not any(result is argument for argument in args)
+        if not is_copy or not result.is_cpu or result.requires_grad or result.nbytes < DISK_COPY_BYTES_MIN:
+            return result
+        with suppress(AttributeError):  # Only glibc has it. Its heap fragments, and would keep the earlier copies.
+            ctypes.CDLL(None).malloc_trim(0)
+        try:
+            with TemporaryFile(dir=self._folder) as file:
+                file.write(result.flatten().view(torch.uint8).numpy().data)
+                file.flush()
+                pages = mmap.mmap(file.fileno(), result.nbytes, trackfd=False)
+        except OSError as error:
+            raise RunError(f"{self._folder} cannot be written: {error.strerror}; free some disk space") from error
+        return torch.frombuffer(pages, dtype=result.dtype).view(result.shape)
+
+
+def _names_without_source(held: HeldBlocks, sources: Mapping[str, str]) -> list[str]:
+    loaded_ids = {id(held.tensor(local_name)) for local_name in sources}
+    return sorted(held.names.name(local_name) for local_name in held if id(held.tensor(local_name)) not in loaded_ids)
 
 
 def _match_stored_names(
@@ -116,6 +136,7 @@ def _match_stored_names(
     The two are matched through the tensor's *global* name, which it has in the whole model. For example, a rank's
     "experts.0.weight" may be the whole model's "experts.4.weight". A tied tensor has several global names.
     """
+    weights.check_complete(path)
     local_names = _local_names_by_global_name(held)
     sources = {}
     for global_name, stored_name in stored_names.items():
