@@ -39,14 +39,12 @@ class Row(NamedTuple):
     condition: str = "far"
     recipe: str = "llama"
     steps: int = 1536
-    settings: str = ""
     kills: int = 0
     outage_rounds: int = 0
 
     @property
     def sites(self) -> int:
-        _, machines = FLEETS[self.fleet]
-        return len(machines)
+        return len(FLEETS[self.fleet])
 
 
 ROWS = {
@@ -57,8 +55,6 @@ ROWS = {
     "near-8": Row("8 sites", condition="near"),
     "far-8": Row("8 sites"),
     "long": Row("8 sites, 6,144 steps", steps=6144),
-    "fast-links": Row("8 sites, links of 2 Gbit/s", condition="far-fast"),
-    "slow-links": Row("8 sites, slow uplinks", "8-thin", settings="bits=0"),
     "unequal": Row("4 sites, three at a quarter of the speed", "slow"),
     "kills": Row("8 sites, killed 64 times", kills=64),
     "outage": Row("4 sites, no merges for a tenth of the run", "4", outage_rounds=7),
@@ -152,7 +148,7 @@ def comparison_of(row: Row, options: Options, results: Results) -> Comparison:
         fleet=row.fleet,
         batch=1 / row.sites,
         batches=baseline.steps,
-        settings=" ".join([*row.settings.split(), *options.settings]),
+        settings=" ".join(options.settings),
         condition=options.condition or row.condition,
         kills=row.kills,
         outage_rounds=row.outage_rounds,

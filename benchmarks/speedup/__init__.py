@@ -1,1 +1,1 @@
-"""Speedup from extra machines at equal held-out loss."""
+"""Trials of model quality: small models train with the real state machines, in virtual time."""

@@ -113,14 +113,6 @@ class Gpt(nn.Module):
         return self.lm_head(_normalized(self.blocks(self.words(tokens) + self.positions.weight)))
 
 
-class TiedGpt(Gpt):
-    """A GPT whose output layer is its embedding."""
-
-    def __init__(self, width: int, vocabulary: int) -> None:
-        super().__init__(width, vocabulary)
-        self.lm_head.weight = self.words.weight
-
-
 class LlamaBlock(nn.Module):
     """Causal attention with rotary positions, and SwiGLU. Both follow an RMSNorm with gains."""
 

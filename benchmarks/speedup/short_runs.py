@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from statistics import fmean
 
-from benchmarks.speedup.results import RECIPES, Job, Results, spread
+from benchmarks.speedup.results import RECIPES, SEEDS, Job, Results, solo_job, spread
 
 SHORT_RECIPES = ("gan", "small-data", "sft", "sft-best", "dpo")
 FLEETS = ("2", "4")
@@ -13,29 +13,25 @@ BY_STEPS = ("gan",)
 """In these recipes, each learner makes all steps. In the others, they divide the epochs."""
 
 
-def tables(results: Results, seeds: int) -> Iterator[str]:
+def tables(results: Results) -> Iterator[str]:
     """Yield the lines of both tables in Markdown."""
     yield "| Recipe | Loss alone | 2 learners | 4 learners |\n|---|---|---|---|"
     for name in SHORT_RECIPES:
-        alone = spread(_losses(results, _solo(name), seeds), ".3f")
-        cells = [_change(results, _divided(name, fleet), seeds) for fleet in FLEETS]
+        alone = spread(_losses(results, solo_job(name)), ".3f")
+        cells = [_change(results, _divided(name, fleet)) for fleet in FLEETS]
         yield f"| {RECIPES[name].title} | {alone} | {' | '.join(cells)} |"
     yield "\n| Two learners | By default | With `--purpose fine-tuning` |\n|---|---|---|"
     for title, job in _unclear_purposes().items():
-        cells = [_change(results, job._replace(settings=settings), seeds) for settings in ("", "purpose=fine-tuning")]
+        cells = [_change(results, job._replace(settings=settings)) for settings in ("", "purpose=fine-tuning")]
         yield f"| {title} | {' | '.join(cells)} |"
 
 
-def _solo(name: str) -> Job:
-    return Job(name, RECIPES[name].steps, RECIPES[name].lr)
-
-
 def _divided(name: str, fleet: str) -> Job:
-    return _solo(name)._replace(fleet=fleet, atoll=True, accumulation=int(name not in BY_STEPS))
+    return solo_job(name)._replace(fleet=fleet, atoll=True, accumulation=int(name not in BY_STEPS))
 
 
 def _with_batch(name: str) -> Job:
-    solo = _solo(name)
+    solo = solo_job(name)
     return solo._replace(fleet="2", atoll=True, translated=True, batch=0.5, batches=solo.steps)
 
 
@@ -47,13 +43,13 @@ def _unclear_purposes() -> dict[str, Job]:
     }
 
 
-def _losses(results: Results, job: Job, seeds: int) -> list[float]:
-    [outcomes] = results.of_seeds([job], seeds)
+def _losses(results: Results, job: Job) -> list[float]:
+    [outcomes] = results.of_seeds([job], SEEDS)
     return [outcome.loss for outcome in outcomes]
 
 
-def _change(results: Results, job: Job, seeds: int) -> str:
+def _change(results: Results, job: Job) -> str:
     """Return a job's loss, and how far its mean is above that of training alone."""
-    losses = _losses(results, job, seeds)
-    change = fmean(losses) / fmean(_losses(results, _solo(job.recipe), seeds)) - 1
+    losses = _losses(results, job)
+    change = fmean(losses) / fmean(_losses(results, solo_job(job.recipe))) - 1
     return f"{spread(losses, '.3f')} ({change:+.1%})"

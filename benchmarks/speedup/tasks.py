@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import copy
-import csv
 import functools
 import gzip
-import re
-import runpy
-import urllib.request
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any
@@ -25,14 +21,9 @@ from benchmarks.recipe.muon import ADAMW_SHARE
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import CLIP, PRESETS, WARMUP, WEIGHT_DECAY, make_optimizer, set_rate, train_step
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "language_model"
 EVAL_BYTES = 65_536
 EVAL_ROWS = 32
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
-BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/{}.csv"
-"""Casanueva et al. 2020, CC BY 4.0."""
-ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
-DECODER = "distilbert/distilgpt2"
 
 Batch = tuple[Tensor, Tensor]
 """(inputs, targets). Each target is one token."""
@@ -80,12 +71,12 @@ class Task(ABC):
         return []
 
     def other_loss(self, model: nn.Module) -> float | None:
-        """Return the loss on data of another kind, which shows how much a pretrained model forgets."""
+        """Return the held-out loss on the second site's data, if that is of another kind."""
         return None
 
 
 class Text(Task):
-    """A GPT on bytes. The two sites have the first and the second half of the text."""
+    """A GPT on bytes."""
 
     clip = CLIP
 
@@ -105,8 +96,7 @@ class Text(Task):
         return make_optimizer(model, lr=lr, weight_decay=WEIGHT_DECAY, inner=self._inner, muon_lr=lr / ADAMW_SHARE)
 
     def row_ids(self, site: int | None) -> range:
-        count = len(self._corpus.train) - self.row_tokens
-        return range(count) if site is None else range(site * count // 2, (site + 1) * count // 2)
+        return range(len(self._corpus.train) - self.row_tokens)
 
     def batch(self, row_ids: np.ndarray) -> Batch:
         return data.windows(self._corpus.train, row_ids, self.row_tokens)
@@ -114,43 +104,6 @@ class Text(Task):
     def loss(self, model: nn.Module) -> float:
         batches = EVAL_BYTES // (EVAL_ROWS * self.row_tokens)
         return evaluate.evaluate(model, self._corpus, batches=batches, batch=EVAL_ROWS, length=self.row_tokens)
-
-
-class GpuText(Text):
-    """A GPT on a GPU. The syncer's merges stay on the CPU, as in a real run."""
-
-    device = torch.device("cuda")
-
-    def __init__(self, model: str, corpus: data.Corpus, rows: int) -> None:
-        if not torch.cuda.is_available():
-            raise ConfigError("torch finds no GPU; use --recipes gpt to train a smaller model on the CPU")
-        super().__init__(model, corpus)
-        self.rows = rows
-
-    def build(self, seed: int) -> nn.Module:
-        return super().build(seed).to(self.device)
-
-    def batch(self, row_ids: np.ndarray) -> Batch:
-        inputs, targets = super().batch(row_ids)
-        return inputs.to(self.device), targets.to(self.device)
-
-
-class Example(Text):
-    """The model and the Muon optimizer of examples/language_model, at half the width."""
-
-    clip = Task.clip
-
-    def __init__(self, corpus: data.Corpus) -> None:
-        super().__init__("micro", corpus)
-        self._model_type = runpy.run_path(str(EXAMPLE / "model.py"))["LanguageModel"]
-        self._optimizer_type = runpy.run_path(str(EXAMPLE / "optimizer.py"))["MuonAdamW"]
-
-    def build(self, seed: int) -> nn.Module:
-        torch.manual_seed(seed)
-        return self._model_type(layers=2, channels=32)
-
-    def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
-        return self._optimizer_type(model, lr)
 
 
 class Classification(Task):
@@ -215,119 +168,6 @@ def _images(split: str) -> Batch:
     return F.avg_pool2d(read("images-idx3", 16).view(-1, 1, 28, 28) / 128 - 1, 2), read("labels-idx1", 8).long()
 
 
-class Intents(Classification):
-    """Fine-tunes the first two layers of a pretrained encoder on Banking77, fully or with LoRA.
-
-    folder: holds banking77-train.csv and banking77-test.csv. Missing files are downloaded into it.
-    """
-
-    rows = 8
-    clip = CLIP
-
-    def __init__(self, folder: Path, *, lora: bool) -> None:
-        (train, train_labels) = _intents(folder, "train")
-        (test, test_labels) = _intents(folder, "test")
-        # Embeddings of words that never occur would take most of the optimizer's time.
-        self._words, ids = torch.cat([train, test]).unique(return_inverse=True)
-        self._lora = lora
-        super().__init__((ids[: len(train)], train_labels), (ids[len(train) :: 2], test_labels[::2]))
-
-    def build(self, seed: int) -> nn.Module:
-        from transformers import AutoModel
-
-        torch.manual_seed(seed)
-        encoder = AutoModel.from_pretrained(ENCODER)
-        encoder.encoder.layer = encoder.encoder.layer[:2]
-        encoder.pooler = None
-        words = encoder.get_input_embeddings().weight[self._words].detach()
-        encoder.set_input_embeddings(nn.Embedding.from_pretrained(words, freeze=False))
-        if self._lora:
-            from peft import LoraConfig, inject_adapter_in_model
-
-            inject_adapter_in_model(LoraConfig(r=8, lora_alpha=16, target_modules=["query", "value"]), encoder)
-        return _Pooled(encoder, self.classes).train()
-
-
-class _Pooled(nn.Module):
-    """Classifies the mean of an encoder's outputs. Token 0 is padding."""
-
-    def __init__(self, encoder: nn.Module, classes: int) -> None:
-        super().__init__()
-        self.encoder = encoder
-        self.classifier = nn.Linear(encoder.config.hidden_size, classes)
-
-    def forward(self, ids_BT: Tensor) -> Tensor:
-        mask_BT = ids_BT > 0
-        hidden_BTC = self.encoder(ids_BT, attention_mask=mask_BT).last_hidden_state
-        return self.classifier((hidden_BTC * mask_BT[..., None]).sum(1) / mask_BT.sum(1, keepdim=True))
-
-
-class PretrainedText(Task):
-    """Fine-tunes all of distilgpt2 on Python sources. Its other data are the questions of Banking77 in `folder`."""
-
-    rows = 4
-    row_tokens = 32
-    clip = CLIP
-    TRAIN_BYTES = 400_000
-    HELDOUT_BYTES = 20_000
-    PIECE_BYTES = 500
-
-    def __init__(self, corpus: data.Corpus, folder: Path) -> None:
-        from transformers import AutoTokenizer
-
-        questions = np.frombuffer(" ".join(_banking77(folder, "test")[0]).encode(), np.uint8)
-        texts = [self._sample(corpus.train, self.TRAIN_BYTES)]
-        texts += [self._sample(text, self.HELDOUT_BYTES) for text in (corpus.heldout, questions)]
-        ids = AutoTokenizer.from_pretrained(DECODER)(texts, verbose=False).input_ids
-        # Words that never occur would take half of the time.
-        self._words, renumbered = np.unique(np.concatenate(ids), return_inverse=True)
-        self._train, self._heldout, self._other = np.split(renumbered, np.cumsum([len(part) for part in ids[:2]]))
-
-    def _sample(self, text: np.ndarray, size_bytes: int) -> str:
-        """Return evenly spaced pieces of a text, without indentation, for which GPT-2 has no tokens."""
-        starts = np.linspace(0, len(text) - self.PIECE_BYTES, size_bytes // self.PIECE_BYTES).astype(int)
-        pieces = b"\n".join(text[start : start + self.PIECE_BYTES].tobytes() for start in starts)
-        return re.sub(" +", " ", pieces.decode(errors="ignore"))
-
-    def build(self, seed: int) -> nn.Module:
-        from transformers import AutoModel
-
-        torch.manual_seed(seed)
-        decoder = AutoModel.from_pretrained(DECODER)
-        words = decoder.get_input_embeddings().weight[self._words].detach()
-        decoder.set_input_embeddings(nn.Embedding.from_pretrained(words, freeze=False))
-        return _Tied(decoder).train()
-
-    def row_ids(self, site: int | None) -> range:
-        return range(len(self._train) - self.row_tokens)
-
-    def batch(self, row_ids: np.ndarray) -> Batch:
-        return data.windows(self._train, row_ids, self.row_tokens)
-
-    def _loss(self, model: nn.Module, ids: np.ndarray) -> float:
-        corpus = data.Corpus(name=DECODER, train=self._train, heldout=ids)
-        batches = len(ids) // (EVAL_ROWS * self.row_tokens)
-        return evaluate.evaluate(model, corpus, batches=batches, batch=EVAL_ROWS, length=self.row_tokens)
-
-    def loss(self, model: nn.Module) -> float:
-        return self._loss(model, self._heldout)
-
-    def other_loss(self, model: nn.Module) -> float:
-        return round(self._loss(model, self._other), 5)
-
-
-class _Tied(nn.Module):
-    """A decoder whose embedding is also its output layer."""
-
-    def __init__(self, decoder: nn.Module) -> None:
-        super().__init__()
-        self.decoder = decoder
-
-    def forward(self, ids_BT: Tensor) -> Tensor:
-        hidden_BTC = self.decoder(ids_BT, use_cache=False).last_hidden_state
-        return F.linear(hidden_BTC, self.decoder.get_input_embeddings().weight)
-
-
 class Languages(Task):
     """Teaches a tiny pretrained Llama two languages without a common word. Each site has one; the second is "other".
 
@@ -387,27 +227,3 @@ class Languages(Task):
 
     def other_loss(self, model: nn.Module) -> float:
         return round(self._loss(model, 1), 5)
-
-
-def _banking77(folder: Path, split: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return texts and labels."""
-    path = folder / f"banking77-{split}.csv"
-    if not path.exists():
-        try:
-            with urllib.request.urlopen(BANKING77.format(split), timeout=60) as response:
-                folder.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(response.read())
-        except OSError as error:
-            raise DataError(f"{path} is missing, and its download failed ({error}); give --data FOLDER") from error
-    with path.open(encoding="utf-8", newline="") as file:
-        texts, labels = zip(*list(csv.reader(file))[1:], strict=True)
-    return texts, labels
-
-
-def _intents(folder: Path, split: str) -> Batch:
-    from transformers import AutoTokenizer
-
-    texts, labels = _banking77(folder, split)
-    tokenizer = AutoTokenizer.from_pretrained(ENCODER)
-    ids = tokenizer(list(texts), padding="max_length", truncation=True, max_length=16, return_tensors="pt").input_ids
-    return ids, torch.from_numpy(np.unique(labels, return_inverse=True)[1])

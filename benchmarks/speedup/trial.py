@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
 from statistics import fmean
 from typing import Any
 
@@ -43,10 +42,8 @@ from tests.support.reference.tensor_models import ModelBody, TensorMerger, param
 STEP_NS = 100 * MS
 """Step time of a machine of speed 1, without a condition."""
 LIMIT_STEPS = 36_000
-THIN_UP = 0.25
-THIN_DOWN = 1.25
-THIN_LATENCY_NS = 20 * MS
-"""A home line: its rates as shares of the default traffic, and its one-way latency."""
+JITTER = 0.02
+"""Largest relative deviation of a machine's step times."""
 CURVE_POINTS = 16
 DOWN_STEPS = 12
 OUTAGE_AT = 0.1
@@ -62,18 +59,12 @@ class Machine:
     speed: float = 1.0
     """Steps per unit of time."""
     batch: float = 1.0
-    thin: bool = False
-    """Whether it is behind a thin link."""
-    jitter: float = 0.02
-    """Largest relative deviation of its step times."""
     joins_at: int = 0
     """Time of its start, in steps of a machine of speed 1."""
     borrowed: bool = False
     """Whether it takes part only by day. Needs a length in batches."""
     site: int | None = None
     """The site, 0 or 1, whose private data it has; None: all data is shared."""
-    every_row: int = 1
-    """Stride with which it samples the rows of its data."""
     elastic: bool = False
     """Whether it takes the share that the syncer gives it. `batch` is then the batch for which `speed` holds."""
     fault: str = ""
@@ -87,7 +78,7 @@ class Trial:
     machines: tuple[Machine, ...]
     steps: int
     batches: int = 0
-    """If above 0, the fleet trains on this many batches instead."""
+    """If above 0, a fleet with Atoll trains on this many batches instead."""
     by_epochs: bool = False
     """Whether the fleet divides the batches of `steps`, as one epoch."""
     accumulation: int = 1
@@ -104,7 +95,7 @@ class Trial:
     settings: dict[str, Any] = field(default_factory=dict)
     """The owner's options that differ from the defaults."""
     condition: Condition | None = None
-    """The timing of copies, links and merges. None makes them instant, as in the results before version 0.11."""
+    """The timing of copies, links and merges. None makes them instant."""
 
     @property
     def step_ns(self) -> int:
@@ -175,9 +166,8 @@ class Reader:
     """Draws random rows for one session of a machine. The order is the same in all fleets, so that seeds are paired."""
 
     def __init__(self, trial: Trial, task: Task, index: int, restarts: int = 0) -> None:
-        machine = trial.machines[index]
         self._task = task
-        self._row_ids = task.row_ids(machine.site)[:: machine.every_row]
+        self._row_ids = task.row_ids(trial.machines[index].site)
         self._random = np.random.default_rng([trial.seed, index, restarts])
 
     def draw(self, rows: int) -> Batch:
@@ -344,7 +334,6 @@ def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -
     script = _script(trial, machine, task)
     divisor = site_changes(run.config, run.plan, script.own_batch, run.plan.sites).batch_divisor
     machine = replace(machine, batch=machine.batch / divisor, speed=machine.speed * divisor)
-    default_bytes_per_s = sum(run.layout.payload_sizes("bf16")) / (INTERVAL * trial.step_ns / S)
     spec = LearnerSpec(
         name=f"l{index}",
         script=script,
@@ -352,7 +341,7 @@ def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -
         tokens=round(task.rows * machine.batch) * task.row_tokens,
         batches=round(trial.steps / machine.batch) if trial.by_epochs else 0,
         joins_at_ns=machine.joins_at * trial.step_ns,
-        jitter=machine.jitter,
+        jitter=JITTER,
         holds_version_0=True,
         private=machine.site is not None,
     )
@@ -362,45 +351,19 @@ def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -
         spec = replace(
             spec, recipe=DeclaredRecipe(run.plan.length.tokens, run.plan.batch_tokens, row.tokens, 0, choice)
         )
-    if trial.condition is not None:
-        spec = trial.condition.apply_to(spec, run.layout)
-    if not machine.thin:
-        return spec
-    return replace(
-        spec,
-        latency_ns=max(spec.latency_ns, THIN_LATENCY_NS),
-        up_bytes_per_s=THIN_UP * default_bytes_per_s,
-        down_bytes_per_s=THIN_DOWN * default_bytes_per_s,
-    )
+    return spec if trial.condition is None else trial.condition.apply_to(spec, run.layout)
 
 
 def data_parallel(trial: Trial, task: Task) -> Outcome:
     """Train one model on the same tokens with a perfect network. Each machine adds the rows it has time for."""
-    everyone = range(len(trial.machines))
-    present = _machines_by_step(trial)
     trainee = Trainee(trial, task)
-    readers = [Reader(trial, task, index) for index in everyone]
+    readers = [Reader(trial, task, index) for index in range(len(trial.machines))]
     rows = [round(task.rows * machine.batch * machine.speed) for machine in trial.machines]
-    rows_before = [0, *accumulate(sum(rows[index] for index in machines) for machines in present)]
-    for step, machines in enumerate(present):
-        inputs, targets = zip(*(readers[index].draw(rows[index]) for index in machines), strict=True)
-        trainee.train(rows_before[step] / rows_before[-1], (torch.cat(inputs), torch.cat(targets)))
-    outcome = _outcome(trial, task, trainee.model, trainee.losses, task.row_tokens * rows_before[-1], len(present))
-    return replace(outcome, spikes=trainee.spikes())
-
-
-def _machines_by_step(trial: Trial) -> list[Sequence[int]]:
-    """Return the machines that take part in each step of data-parallel training."""
-    everyone = range(len(trial.machines))
-    if not trial.batches:
-        return [everyone] * trial.steps
-    by_night = [index for index in everyone if not trial.machines[index].borrowed]
-    steps: list[Sequence[int]] = []
-    batches = 0.0
-    while batches < trial.batches:
-        steps.append(everyone if is_day(batches / trial.batches) else by_night)
-        batches += sum(trial.machines[index].batch for index in steps[-1])
-    return steps
+    for step in range(trial.steps):
+        inputs, targets = zip(*map(Reader.draw, readers, rows, strict=True), strict=True)
+        trainee.train(step / trial.steps, (torch.cat(inputs), torch.cat(targets)))
+    tokens = trial.steps * sum(rows) * task.row_tokens
+    return replace(_outcome(trial, task, trainee.model, trainee.losses, tokens, trial.steps), spikes=trainee.spikes())
 
 
 def _outcome(trial: Trial, task: Task, model: nn.Module, losses: list[float], tokens: int, time: float) -> Outcome:

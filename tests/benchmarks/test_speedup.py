@@ -1,63 +1,52 @@
-"""`python -m benchmarks.speedup` computes speedup correctly, and the pages show its stored results."""
+"""`python -m benchmarks.speedup` trains what is missing, and the docs show its stored results."""
 
 from __future__ import annotations
 
 import json
 import math
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from benchmarks.paper import fleets
-from benchmarks.speedup import published, short_runs, study
+from benchmarks.speedup import published, study
+from benchmarks.speedup.results import Job, stored_trials
 from benchmarks.speedup.trial import Outcome
 from tests.support.paths import ROOT
 
 
-@pytest.mark.parametrize(("loss", "expected"), [(3.0, 1), (2.5, 2**0.5), (1.75, 8**0.5), (4.0, 0.5), (1.0, 8)])
-def test_speedup__interpolates_in_the_logarithm_of_the_length(loss: float, expected: float) -> None:
-    assert study.speedup(loss, {1: 3.0, 2: 2.0, 4: 1.5}) == pytest.approx(expected)
-
-
-def test_speedup__is_unknown_if_the_machine_alone_overfits() -> None:
-    assert math.isnan(study.speedup(1.0, {1: 2.0, 2: 2.1}))
-
-
-def test_a_table__tunes_the_rate__and_continues_from_stored_trials(tmp_path: Path, monkeypatch) -> None:
+@pytest.fixture
+def trained(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
+    """Replace training by a loss that is lowest at a learning rate of 0.004, and collect the jobs."""
     jobs = []
 
-    def train(job, data: Path) -> Outcome:
+    def train(job: Job, data: Path) -> Outcome:
         jobs.append(job)
-        loss = 20 + math.log(job.lr / 0.004) ** 2 - math.log(job.steps * (1.5 if job.atoll else 1))
-        return Outcome(loss=loss, accuracies=[], tokens=1, time=job.steps, curve=[loss] * 4)
+        loss = 2 + math.log(job.lr / 0.004) ** 2
+        return Outcome(loss=loss, accuracies=[0.5, 0.5], tokens=1, time=job.steps, curve=[])
 
     monkeypatch.setattr("benchmarks.speedup.results.train", train)
-    for seeds in (1, 2):
-        options = study.Options(fleets=("2",), seeds=seeds, results=tmp_path / "results.jsonl")
-        with ThreadPoolExecutor(1) as pool:
-            table = "\n".join(
-                study.Study("gpt", options, study.Results(options.results, options.data, pool, again=False)).table()
-            )
-    assert "at rate 0.004" in table
-    assert "| 2 equal | 1.50 ± 0.00 |  | 1.00 ± 0.00 | 1.00 ± 0.00 |" in table
-    assert len(jobs) == len(set(jobs))
+    return jobs
 
 
-def test_pages__show_the_stored_results() -> None:
-    options = study.Options()
-    results = study.Results(options.results, options.data, pool=None, again=False)  # nothing may be left to train
-    tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
-    for name, seeds in (("fine-tune", 3), ("lora", 3), ("distilgpt2", 1), ("faults", 1)):
-        tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
-    page = (ROOT / "benchmarks/trials.md").read_text()
-    assert [line for table in tables.values() for line in table if line not in page] == []
-    assert "| 4, and 16 by day | 0.607 ± 0.002 |" in "\n".join(fleets.scavenging(results, 3))
-    assert "| quorum 1, with grace | 1668 | 100% |" in "\n".join(fleets.unequal(results, 3))
-    rows = [line for line in (*fleets.scavenging(results, 3), *fleets.unequal(results, 3)) if "|" in line]
-    assert [line for line in rows if line not in (ROOT / "benchmarks/paper/README.md").read_text()] == []
-    for table in "\n".join(short_runs.tables(results, 3)).split("\n\n"):
-        assert table + "\n\n" in (ROOT / "docs/reference/quality.md").read_text()
+def test_tuning__finds_the_best_rate__and_continues_from_stored_trials(trained: list[Job], tmp_path: Path) -> None:
+    for _ in range(2):
+        with stored_trials(tmp_path / "results.jsonl", again=False) as results:
+            assert results.tuned(Job("gpt", 768, 0.016)).lr == 0.004
+    assert len(trained) == len(set(trained))
+
+
+@pytest.mark.parametrize(("table", "trials"), [("faults", 8), ("private", 6)])
+def test_again__repeats_only_atolls_trials(table: str, trials: int, trained: list[Job], tmp_path: Path) -> None:
+    copy = study.RESULTS.copy_into(tmp_path)
+    study.main(study.Options(tables=(table,), again=True, results=copy, jobs=1))
+    assert [job.atoll for job in trained] == [True] * trials
+
+
+@pytest.mark.parametrize("name", study.TABLES)
+def test_the_docs__show_the_stored_tables(name: str) -> None:
+    results = study.Results(study.RESULTS, study.OUT, pool=None, again=False)  # nothing may be left to train
+    for table in "\n".join(study.TABLES[name](results)).split("\n\n"):
+        assert table + "\n\n" in (ROOT / "docs/reference/quality.md").read_text() + "\n"
 
 
 def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:

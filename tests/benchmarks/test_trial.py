@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 
-from atoll.errors import ConfigError
 from benchmarks.recipe.data import Corpus
-from benchmarks.speedup.tasks import Batch, Classification, Example, GpuText, Languages, Text
+from benchmarks.speedup.tasks import Batch, Classification, Languages, Text
 from benchmarks.speedup.trial import Machine, Trial, data_parallel, decoupled
-from tests.support.devices import stand_in
-from tests.support.forked import run_forked
 
 ONE = Machine()
 
@@ -65,37 +61,14 @@ def test_two_learners_that_divide_their_epochs__reach_a_low_loss(speed: float) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("muon", [False, True])
-def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corpus) -> None:
-    task = Example(corpus) if muon else Text("micro", corpus)
+@pytest.mark.parametrize("inner", ["adamw", "muon"])
+def test_both_methods_learn__from_about_the_same_tokens(inner: str, corpus: Corpus) -> None:
+    task = Text("micro", corpus, inner)
     trial = Trial(machines=(ONE, Machine(speed=0.5)), steps=12, lr=0.01, settings={"fragments": 2, "interval": 4})
     ours = decoupled(trial, task)
     parallel = data_parallel(trial, task)
     assert max(ours.loss, parallel.loss) < 0.9 * math.log(256), "an untrained model guesses among 256 bytes"
     assert parallel.tokens == 18 * 256 <= ours.tokens <= 20 * 256
-
-
-@mock.patch("benchmarks.speedup.tasks.EVAL_BYTES", 1024)
-def compare_device_with_cpu(corpus: Corpus) -> None:
-    """Run in a process of its own, because the simulated device cannot be uninstalled."""
-    trial = Trial(machines=(ONE, ONE), steps=8, lr=0.01, settings={"fragments": 2, "interval": 4})
-    on_cpu = [train(trial, Text("micro", corpus)).loss for train in (decoupled, data_parallel)]
-    with mock.patch("torch.cuda.is_available", return_value=True):
-        task = GpuText("micro", corpus, rows=8)
-    task.device = stand_in.install("sim")  # autograd refuses the simulated CUDA device
-    assert next(task.build(0).parameters()).device == task.device
-    assert [train(trial, task).loss for train in (decoupled, data_parallel)] == pytest.approx(on_cpu, rel=1e-3)
-
-
-@pytest.mark.slow
-def test_gpu_trials__reach_the_losses_of_the_cpu__on_a_simulated_device(corpus: Corpus) -> None:
-    run_forked(compare_device_with_cpu, corpus)
-
-
-def test_gpu_trials__without_a_gpu__name_the_recipe_for_the_cpu(corpus: Corpus, monkeypatch) -> None:
-    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    with pytest.raises(ConfigError, match="use --recipes gpt"):
-        GpuText("micro", corpus, rows=8)
 
 
 def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
@@ -167,8 +140,6 @@ def test_private_data__of_a_weak_site_is_learned(weak: Machine) -> None:
 def test_borrowed_machines__train_half_of_the_tokens__and_shorten_the_run() -> None:
     trial = Trial(machines=(ONE, Machine(borrowed=True)), steps=0, batches=480, lr=0.01)
     ours = decoupled(trial, Points())
-    parallel = data_parallel(trial, Points())
-    assert parallel.time == pytest.approx(360, abs=2)
     assert (ours.time, ours.steps) == pytest.approx((360, 480), rel=0.1)
 
 

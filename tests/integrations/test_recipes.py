@@ -149,7 +149,7 @@ def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(
     loss = max(each["eval_loss"] for each in ours)
     limit = 1.25 * alone["eval_loss"]
     if loss >= limit and (merge, pause_s) == ("orthogonalize", 0) and "interval 24 (the syncer needs" in out:
-        pytest.xfail(f"loss {loss:.2f}: the learners left the syncer too little CPU time (benchmarks/trials.md)")
+        pytest.xfail(f"loss {loss:.2f}: the learners left the syncer too little CPU time")
     assert loss < limit
 
 

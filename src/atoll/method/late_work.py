@@ -10,7 +10,7 @@ overshoot. A few steps repeat little. After many rounds, as in an outage, most o
     late    0     0.04   0.2    0.5    1.2    4      40
     kept    1     0.97   0.80   0.76   0.77   0.88   1
 
-The loss depends only weakly on these constants (benchmarks/trials.md).
+The loss depends only weakly on these constants (docs/internals/design-decisions.md).
 """
 
 DROPPED_SHARE_MAX = 0.25

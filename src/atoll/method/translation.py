@@ -7,7 +7,7 @@
 
 A smaller batch has noisier gradients, and the outer step lengthens each update, so the recipe's own learning rate is
 too high. With Muon, the merge does not orthogonalize, so Adam's groups lack that gain, and keep their own rate and
-decay. The limit for Muon was found by trial. benchmarks/trials.md has the trials.
+decay. The limit for Muon was found by trial (docs/internals/design-decisions.md).
 """
 
 from typing import NamedTuple

@@ -27,7 +27,7 @@ from atoll.errors import ConfigError
 FRESH_ROUNDS = 6
 """Work that spans more rounds is down-weighted, so that a returning learner does not repeat the others' progress."""
 APART_STEPS = 1024
-"""Shortest outage after which the run adopts one model. benchmarks/trials.md has the trials."""
+"""Shortest outage after which the run adopts one model (docs/internals/design-decisions.md)."""
 
 
 class Work(NamedTuple):

@@ -1,7 +1,7 @@
 """How many bits, and how long an interval, a link allows (R36).
 
 Learners, the syncer and `atoll doctor` all use these functions. Fewer bits come first, because they cost far less loss
-than a longer interval (benchmarks/trials.md).
+than a longer interval (docs/internals/design-decisions.md).
 """
 
 from enum import StrEnum

@@ -98,7 +98,7 @@ def _defaults_for(plan: Plan, hello: Hello, settings: Settings) -> dict[str, Any
     if plan.purpose is Purpose.PRETRAINING:
         defaults["update_ratio_gate"] = 0
         defaults["saves_traffic"] = 1
-        # Muon orthogonalizes every step already, and doing so again raises the loss (benchmarks/trials.md).
+        # Muon orthogonalizes every step, and doing so again raises the loss (docs/internals/design-decisions.md).
         if recipe.has_muon:
             defaults["spectral_power"] = 0.0
             defaults["keeps_adam_rate"] = 1

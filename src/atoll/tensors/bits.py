@@ -1,4 +1,4 @@
-"""The settings of quantization, and their sizes on the wire. benchmarks/trials.md shows what 2 bits cost."""
+"""The settings of quantization, and their sizes on the wire."""
 
 from typing import NamedTuple
 

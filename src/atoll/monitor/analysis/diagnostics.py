@@ -1,6 +1,6 @@
 """Diagnoses a run and recommends changes, for the status, the dashboard, the metrics and the summary.
 
-Each finding includes the figure behind it. A setting is recommended only if `python -m benchmarks.speedup` supports it.
+Each finding includes the figure behind it. A setting is recommended only if a trial supports it.
 """
 
 from collections import Counter
