@@ -126,12 +126,13 @@ def test_an_adapter__only_what_its_folder_holds_becomes_fp32(tmp_path: Path) -> 
     assert merged.lm_head.weight.dtype is torch.bfloat16
 
 
-def test_a_full_disk__during_the_conversion_to_fp32__is_one_line(tmp_path: Path, monkeypatch, capsys) -> None:
-    tiny_gpt2().save_pretrained(tmp_path / "like")
-    monkeypatch.setattr("atoll.learner.pytorch.load.DISK_COPY_BYTES_MIN", 1)
+@pytest.mark.parametrize("build", [tiny_gpt2, small_mixtral], ids=["to fp32", "of experts"])
+def test_a_full_disk__during_a_conversion__is_named(build, tmp_path: Path, monkeypatch, capsys) -> None:
+    build().save_pretrained(tmp_path / "like")
+    monkeypatch.setattr("atoll.learner.pytorch.copies_on_disk.COPY_BYTES_MIN", 1)
     full = Mock(side_effect=OSError(28, "No space left on device"))
-    monkeypatch.setattr("atoll.learner.pytorch.load.TemporaryFile", full)
-    assert export(tiny_gpt2().bfloat16(), tmp_path) != 0
+    monkeypatch.setattr("atoll.learner.pytorch.copies_on_disk.TemporaryFile", full)
+    assert export(build().bfloat16(), tmp_path) != 0
     assert "No space left on device; free some disk space" in capsys.readouterr().err.splitlines()[-1]
     assert not (tmp_path / "out").exists()
 

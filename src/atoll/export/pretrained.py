@@ -75,7 +75,7 @@ def _save_converted(converter: Converter, file: Path, folder: Path, file_bytes_m
 
 
 def _save_like(like: str, template: Path, file: Path, folder: Path, file_bytes_max: int) -> None:
-    from atoll.learner.pytorch.load import CopiesOnDisk
+    from atoll.learner.pytorch.copies_on_disk import CopiesOnDisk
 
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # CopiesOnDisk does not reach transformers' loading threads.
     with CopiesOnDisk(folder.parent):

@@ -1,20 +1,17 @@
 """`atoll.load`: loads a model file of a run into a model."""
 
-import ctypes
 import logging
-import mmap
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
-from torch import Tensor, nn
+from torch import nn
 
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
@@ -23,8 +20,6 @@ from atoll.learner.ranks.union import KEEP_NAMES
 from atoll.storage.migrations.fabric_names import FABRIC_PREFIX
 from atoll.storage.models.weight_files import WeightFiles, files_of, open_weights
 
-COPYING_FUNCTIONS = (torch.cat, torch.stack, Tensor.contiguous, Tensor.float, Tensor.to)  # as used by transformers
-DISK_COPY_BYTES_MIN = 2**16
 _log = logging.getLogger("atoll")
 
 
@@ -98,29 +93,6 @@ def map_tensors(model: nn.Module, weights: WeightFiles, stored_names: Mapping[st
         tensor = held.tensor(local_name)
         tensor.data = mapped[stored_name].to(torch.float32 if tensor.is_floating_point() else tensor.dtype)
     return _names_without_source(held, sources)
-
-
-class CopiesOnDisk(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-    """Within this context, large copies of tensors move to nameless mapped files, whose pages the kernel can drop."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        is_copy = func in COPYING_FUNCTIONS and not any(result is argument for argument in args)
-        if not is_copy or not result.is_cpu or result.requires_grad or result.nbytes < DISK_COPY_BYTES_MIN:
-            return result
-        with suppress(AttributeError):  # Only glibc has it. Its heap fragments, and would keep the earlier copies.
-            ctypes.CDLL(None).malloc_trim(0)
-        try:
-            with TemporaryFile(dir=self._folder) as file:
-                file.write(result.flatten().view(torch.uint8).numpy().data)
-                file.flush()
-                pages = mmap.mmap(file.fileno(), result.nbytes, trackfd=False)
-        except OSError as error:
-            raise RunError(f"{self._folder} cannot be written: {error.strerror}; free some disk space") from error
-        return torch.frombuffer(pages, dtype=result.dtype).view(result.shape)
 
 
 def _names_without_source(held: HeldBlocks, sources: Mapping[str, str]) -> list[str]:
