@@ -77,6 +77,7 @@ class Child:
     started_s: float = 0.0
     restart_at_s: float | None = None
     _process: subprocess.Popen[bytes] | None = None
+    _pid: int | None = None
     _keeper_pipe: int | None = None
     """The pipe whose closing ends the command. It closes with the launcher, however that ends."""
     kill_reason: str | None = None
@@ -94,6 +95,7 @@ class Child:
         self.restart_at_s = None
         self.started_s = time.monotonic()
         self.kill_reason = None
+        self._pid = None
         self.events.clear()
         with open_log(self.log) as log:
             reserve_space(self.events.path, EVENTS_BYTES)
@@ -136,8 +138,11 @@ class Child:
     @property
     def pid(self) -> int | None:
         """PID of the command itself, for people who want to see or kill it."""
-        pids = self.process_tree() if self.is_running else []
-        return pids[0] if pids else None
+        if not self.is_running:
+            return None
+        if self._pid is None:  # The search reads every process of the machine.
+            self._pid = next(iter(self.process_tree()), None)
+        return self._pid
 
     def process_tree(self) -> list[int]:
         """Return the PIDs of the command and of everything that it has started."""
