@@ -125,7 +125,7 @@ def test_of_a_newer_version__unknown_kinds_and_fields_are_skipped__another_schem
     )
     path.write_bytes(head + novelty)
     assert records_of(tmp_path / "t") == [None, GRANT]
-    path.write_bytes(head.replace(b'"schema":17', b'"schema":5').replace(b'"term"', b'"epoch"'))
+    path.write_bytes(head.replace(b'"schema":18', b'"schema":5').replace(b'"term"', b'"epoch"'))
     with pytest.raises(RunError, match=r"has schema 5, but Atoll \S+ reads 15"):
         records_of(tmp_path / "t")
 

@@ -78,7 +78,7 @@ def _inverse(tile: np.ndarray) -> np.ndarray:
 
 
 def _root_inverse(matrix: np.ndarray) -> np.ndarray:
-    """Return L^-1, where L L^T is a matrix with this lower triangle. `inv` ignores that L is triangular, and is slow."""
+    """Return L^-1, where L L^T is a matrix with this lower triangle. `inv` alone would not use L's zeros."""
     if len(matrix) <= LAPACK_ROWS_MAX:
         return np.linalg.inv(np.linalg.cholesky(matrix))
     half = len(matrix) // 2

@@ -152,6 +152,7 @@ SECOND_PASS_BETWEEN_WINDOWS = (
         Event(0.8, Change.STAGE, SLOW),
     ],
 )
+ALL_RESTART_IN_THE_SECOND_PASS = ([TWO_RANKS] * 2, [Event(0.2, Change.STAGE, TWO_RANKS)] * 2)
 
 
 @settings(
@@ -168,6 +169,7 @@ SECOND_PASS_BETWEEN_WINDOWS = (
 @example(recipe=Recipe(filters=True, is_indexable=True), story=LATE_AND_KILLED)
 @example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS), story=LATE_AND_KILLED)
 @example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS, holds_out_every=1000), story=SECOND_PASS_BETWEEN_WINDOWS)
+@example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS), story=ALL_RESTART_IN_THE_SECOND_PASS)
 @example(recipe=Recipe(State.NEXT_SHARD, Shuffle.BY_COUNTER, keeps_workers=True), story=LATE_AND_KILLED)
 def test_any_stream__trains_on_the_samples_of_the_plain_script__or_is_refused(recipe, story, clock) -> None:
     check_against_plain_script(recipe, story, clock)

@@ -19,6 +19,8 @@ class CatalogEntry(NamedTuple):
     fingerprint: Fingerprint = ()
     growth: tuple[Growth, ...] = ()
     layout: StreamLayout | None = None
+    windows: tuple[tuple[int, Fingerprint], ...] = ()
+    """The later windows of a stream, each with the number of its first batch."""
 
     @property
     def is_stream(self) -> bool:

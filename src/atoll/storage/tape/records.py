@@ -23,7 +23,7 @@ from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, Stor
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 17
+TAPE_SCHEMA = 18
 OLDEST_SCHEMA = 15
 """The schema of Atoll 0.9. Every version continues the runs from this schema on, which tests/stored_runs/ checks."""
 VERSION_HISTORY = 64
@@ -718,7 +718,7 @@ class SessionEndLine:
 
 @dataclass(frozen=True, slots=True)
 class SourceLine:
-    """A source of data is new, or has new files."""
+    """A source of data is new, or has new files or windows."""
 
     now_ns: int
     source: CatalogEntry

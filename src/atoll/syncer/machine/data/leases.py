@@ -42,7 +42,7 @@ class DataLeases:
         self._roster = roster
         self._listings = Listings(roster)
         self._sources = Sources(ctx, roster, self._listings)
-        self._windows = StreamWindows(roster, self._listings)
+        self._windows = StreamWindows(ctx, roster, self._listings)
         self._watch = FileWatch(ctx, roster, self._listings)
 
     def handle_request(self, member: Member, message: DataRequest) -> str | None:

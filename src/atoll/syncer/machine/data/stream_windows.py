@@ -4,33 +4,31 @@ Each site reads all batches of a stream, also those that it skips. So all report
 """
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
-from atoll.protocol.data_messages import WINDOWS_MAX, Fingerprint, StreamWindow
+from atoll.protocol.data_messages import StreamWindow
 from atoll.protocol.messages import SessionId
+from atoll.storage.tape.records import SourceLine
+from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data.datasets import fingerprint_difference
 from atoll.syncer.machine.data.listings import Listings
 from atoll.syncer.machine.data.streams import ON_PURPOSE, SAME_STREAM
 from atoll.syncer.machine.learners.members import Member, Roster
 
-KEPT_WINDOWS_MAX = 8 * WINDOWS_MAX
-
-
-class _Reference(NamedTuple):
-    """A window, as the oldest session that has reported it has read it."""
-
-    session: SessionId
-    fingerprint: Fingerprint
+KEPT_WINDOWS_MAX = 64
+"""Per stream. They are ever farther apart, so that many cover billions of batches."""
+EARLIER = SessionId("", 0)
+"""Stands for the session that has reported a window to an earlier syncer."""
 
 
 class StreamWindows:
-    """Compares the windows that the sessions report. A restarted syncer compares only new ones."""
+    """Compares the windows that the sessions report. The catalog keeps each as its oldest session has read it."""
 
-    def __init__(self, roster: Roster, listings: Listings) -> None:
+    def __init__(self, ctx: Context, roster: Roster, listings: Listings) -> None:
+        self._ctx = ctx
         self._roster = roster
         self._listings = listings
-        self._references: dict[tuple[int, int], _Reference] = {}
-        """By the number of the source, and that of the window's first batch."""
+        self._readers: dict[tuple[int, int], SessionId] = {}
+        """That session, by the number of the source, and that of the window's first batch."""
 
     def compare(self, member: Member, windows: Iterable[StreamWindow]) -> str | None:
         """Record a learner's windows. Return the reason if it must stop, because an older session has read others."""
@@ -40,17 +38,23 @@ class StreamWindows:
                 self._compare_window(member, listing.sources[window.key].number, window)
         return listing.refusal
 
-    def _compare_window(self, member: Member, source: int, window: StreamWindow) -> None:
-        key = (source, window.first_batch)
-        ours = _Reference(member.session, window.fingerprint)
-        older, newer = sorted([self._references.pop(key, ours), ours], key=lambda read: read.session.generation)
-        self._references[key] = older
-        if len(self._references) > KEPT_WINDOWS_MAX:
-            del self._references[next(iter(self._references))]
-        stopped = self._roster.by_session(newer.session)
-        if stopped is not None and fingerprint_difference(newer.fingerprint, older.fingerprint):
+    def _compare_window(self, member: Member, number: int, window: StreamWindow) -> None:
+        source = self._ctx.data.catalog[number]
+        kept = dict(source.windows)
+        key = (number, window.first_batch)
+        if window.first_batch not in kept and len(kept) >= KEPT_WINDOWS_MAX:
+            return
+        other = self._readers.get(key, EARLIER) if window.first_batch in kept else member.session
+        older, newer = sorted([other, member.session], key=lambda session: session.generation)
+        self._readers[key] = older
+        differs = fingerprint_difference(window.fingerprint, kept.get(window.first_batch, ()))
+        if window.first_batch not in kept or (differs and older != other):
+            kept[window.first_batch] = window.fingerprint
+            self._ctx.write(SourceLine(self._ctx.now_ns, source._replace(windows=tuple(kept.items()))))
+        stopped = self._roster.by_session(newer)
+        if stopped is not None and differs:
+            whose = "the run's" if older == EARLIER else f"that of learner {older.name}"
             self._listings.of(stopped).refusal = (
-                f"the stream of learner {newer.session.name} has other batches than that of learner "
-                f"{older.session.name} by batch {window.first_batch:,}, so samples would repeat; "
-                f"{SAME_STREAM}. {ON_PURPOSE}"
+                f"the stream of learner {newer.name} has other batches than {whose} by batch {window.first_batch:,}, "
+                f"so samples would repeat; {SAME_STREAM}. {ON_PURPOSE}"
             )
