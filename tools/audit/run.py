@@ -11,7 +11,7 @@ from tools.audit.checks import NotAuditableError, require
 from tools.audit.files import Line, range_ends, read_shards, read_tape
 
 LENGTH_UNITS = ("steps", "tokens", "epochs")
-SCHEMAS = (17,)
+SCHEMAS = (17, 18)
 PAYLOAD_DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
 Session = tuple[str, int]
