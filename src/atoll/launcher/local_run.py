@@ -37,8 +37,8 @@ from atoll.storage.directory.process_registry import LAUNCHER, LISTENING_FILE, r
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
 
 POLL_S = 0.1
-POLL_EMPTY_S = 0.25
-"""Polling interval while no child runs. It is longer, to save CPU time on a borrowed machine."""
+WATCH_S = 0.25
+"""Polling interval for most of a run. It is longer, to leave the cores to the learners, or to the machine's owner."""
 REGISTER_EVERY_S = 2.0
 SYNCER_TRIES = 3
 """Restarts of a syncer that has exited with an error message. A port, for example, may be free again."""
@@ -111,8 +111,7 @@ class LocalRun:
             try:
                 self._start_all()
                 while (exit_status := self._poll()) is None:
-                    is_any_running = any(child.is_running for child in self._children)
-                    time.sleep(POLL_S if is_any_running else POLL_EMPTY_S)
+                    time.sleep(WATCH_S)
                 return exit_status
             finally:
                 self._end_all()
