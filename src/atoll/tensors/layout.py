@@ -36,6 +36,8 @@ SLICED_FRAGMENTS_MAX = 24
 """A model with few tensors is sliced into at most this many fragments by default."""
 TINY_FRAGMENTS_MAX = 6
 """A tiny model gets at most this many fragments by default, because even a tiny merge has a fixed cost."""
+WORTHWHILE_VALUES = 1_000_000
+"""Least size of any further fragments. Below it, the fixed cost of a slot exceeds that of its values."""
 
 # With several shards, a model may get fewer and larger fragments (`fragments_of`). These constants limit that.
 SERIAL_VALUES_MIN = 200_000_000
@@ -436,7 +438,7 @@ def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1, 
     shards are idle meanwhile. So a run with many shards gets fewer, larger fragments.
     """
     values = sum(tensor.size for tensor in tensors)
-    worthwhile = max(TINY_FRAGMENTS_MAX, values // SLICE_VALUES_MIN)
+    worthwhile = max(TINY_FRAGMENTS_MAX, values // WORTHWHILE_VALUES)
     fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
     if shards == 1:
         return fragments
