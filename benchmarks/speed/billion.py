@@ -26,8 +26,9 @@ from atoll.storage.tape.records import CheckpointLine
 from atoll.syncer.workers import supervisor
 from benchmarks.common import circumstances, print_table, write
 from benchmarks.speed import billion_site
+from benchmarks.speed.processes import kill, merges_of, records_of
 from benchmarks.speed.rehearsal.costs import frozen_costs
-from benchmarks.speed.rehearsal.real_run import Prediction, Usage, kill, merges_of, records_of, rows
+from benchmarks.speed.rehearsal.real_run import Prediction, Usage, rows
 
 SAMPLE_EVERY_S = 2
 WAIT_MAX_S = 1800
@@ -86,11 +87,13 @@ class Drill:
             kill(process)
 
 
-def train(drill: Drill, width: int, step_s: float, syncer_options: Sequence[str]) -> None:
+def train(drill: Drill, sites: int, width: int, step_s: float, syncer_options: Sequence[str]) -> None:
     run = drill.run
-    drill.start(SYNCER, "syncer", "--run", run, "--steps", 100_000, "--listen", "127.0.0.1:0", *syncer_options)
+    fleet = "--steps", 100_000, "--expected-learners", sites
+    drill.start(SYNCER, "syncer", "--run", run, "--listen", "127.0.0.1:0", *fleet, *syncer_options)
     script = sys.executable, billion_site.__file__, width, step_s
-    drill.start("site", "run", "--", *script, ATOLL_JOIN=str(run), ATOLL_NAME="site")
+    for name in (f"site{number}" for number in range(sites)):
+        drill.start(name, "run", "--", *script, ATOLL_JOIN=str(run), ATOLL_NAME=name)
     drill.wait_for("the first merge", lambda: drill.count_merges() > 0)
     drill.wait_for("a timed checkpoint", drill.has_checkpoint)
     drill.kill_worker()
@@ -110,6 +113,7 @@ def has_the_sites_weights(folder: Path) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--sites", type=int, default=1)
     parser.add_argument("--width", type=int, default=2048)
     parser.add_argument("--step-s", type=float, default=2.0)
     parser.add_argument("--folder", type=Path, help="Keep the run in this new folder.")
@@ -118,7 +122,7 @@ def main() -> None:
         folder = Path(scratch if args.folder is None else args.folder).absolute()
         folder.mkdir(exist_ok=True)
         with contextlib.closing(Drill(folder)) as drill:
-            train(drill, args.width, args.step_s, syncer_options)
+            train(drill, args.sites, args.width, args.step_s, syncer_options)
         prediction = Prediction(drill.run, frozen_costs())
         table = print_table(rows(drill.usage, prediction))
         print(f"\nTogether, they took up to {drill.usage.total_bytes / 1e9:.1f} GB.")

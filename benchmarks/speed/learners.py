@@ -16,7 +16,7 @@ from typing import Any
 
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
-from benchmarks.speed.players import WatchedSyncer, play
+from benchmarks.speed.players import SyncerProcess, play
 
 PROCESSES_MAX = 4
 FRAGMENTS = 8
@@ -38,7 +38,7 @@ def measure(learners: int, slots: int) -> dict[str, float]:
     words = ["--expected-learners", str(learners), "--set", f"quorum={learners}", "--steps", str(10**6)]
     words += ["--set", f"fragments={FRAGMENTS}", "--set", f"interval={FRAGMENTS}"]
     with tempfile.TemporaryDirectory() as folder:
-        syncer = WatchedSyncer(Path(folder) / "run", words)
+        syncer = SyncerProcess(Path(folder) / "run", words)
         before_s = syncer.cpu_s
         context = mp.get_context("spawn")
         count = min(PROCESSES_MAX, learners)
@@ -51,11 +51,12 @@ def measure(learners: int, slots: int) -> dict[str, float]:
         for process in processes:
             process.join()
         cpu_s = syncer.cpu_s - before_s
+        memory_bytes = syncer.popen.memory_info().rss
         syncer.end()
         tape_bytes = sum(path.stat().st_size for path in (Path(folder) / "run" / "tape").iterdir())
     return {
         "syncer_cpu_ms_per_slot": round(1e3 * cpu_s / slots, 1),
-        "syncer_memory_mib": round(syncer.anonymous_bytes / 2**20),
+        "syncer_memory_mib": round(memory_bytes / 2**20),
         "tape_bytes_per_slot": round(tape_bytes / slots),
     }
 

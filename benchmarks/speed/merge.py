@@ -1,30 +1,14 @@
-"""Measures the syncer's time to check contributions and merge them, including the outer step and the digests.
+"""A real merger of one layer of a Llama, whose contributions are in bf16."""
 
-    python -m benchmarks.speed.merge
-    python -m benchmarks.speed.merge --width 1024 --learners 2 --merge rda
-
-The fragment is one layer of a Llama. At the default width, it has 218M parameters, and the benchmark needs 9 GB of
-memory. Contributions are in bf16 and in no cache. For comparison, the same run measures a copy of as many fp32 values.
-"""
-
-from __future__ import annotations
-
-import argparse
-import os
 import statistics
 import time
+import timeit
 from collections.abc import Callable
-from functools import partial
-from typing import Any
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
-from atoll.common.host.allocator import tune_allocator
 from atoll.common.thread_pool import ThreadPool
-from atoll.method.bands import BAND_ROWS
 from atoll.method.outer_step import OuterRates
-from atoll.method.rules import MERGE_RULES
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage.checkpoints.files import Tensors
@@ -32,8 +16,8 @@ from atoll.syncer.machine.events import Input, Merge
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.tensors import bf16
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import TensorSpec, make_layout
-from benchmarks.common import circumstances, write
 
 
 def layer(width: int) -> list[TensorSpec]:
@@ -45,16 +29,9 @@ def layer(width: int) -> list[TensorSpec]:
     return [TensorSpec(name, shape, "float32") for name, shape in shapes.items()]
 
 
-def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]:
-    """Return the median wall time and CPU time of `work`, in nanoseconds per value."""
-    rows = []
-    for _ in range(repeat):
-        cpu = time.process_time_ns()
-        wall = time.perf_counter_ns()
-        work()
-        rows.append(((time.perf_counter_ns() - wall) / values, (time.process_time_ns() - cpu) / values))
-    walls, cpus = zip(*rows, strict=True)
-    return {"wall_ns": round(statistics.median(walls), 2), "cpu_ns": round(statistics.median(cpus), 2)}
+def cpu_ns(work: Callable[[], object], repeat: int = 3) -> float:
+    """Return the median CPU time of `work`."""
+    return 1e9 * statistics.median(timeit.repeat(work, timer=time.process_time, repeat=repeat, number=1))
 
 
 class Bench:
@@ -72,12 +49,11 @@ class Bench:
         assert state is not None
         self.state = state
 
-    def payload(self, seed: int) -> np.ndarray:
-        """Return a random contribution in bf16."""
-        rng = np.random.default_rng(seed)
-        return bf16.to_payload(rng.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)).view(
-            np.uint8
-        )
+    def payloads(self, count: int) -> list[np.ndarray]:
+        """Return random contributions in bf16."""
+        values = 1e-3 * np.random.default_rng(0).standard_normal(self.values, dtype=np.float32)
+        words = bf16.to_payload(values, np.dtype(np.uint16))
+        return [np.roll(words, shift).view(np.uint8) for shift in range(count)]
 
     def check(self, payloads: list[np.ndarray]) -> list[Sent]:
         """Inspect the contributions, as the syncer does when they arrive."""
@@ -89,43 +65,12 @@ class Bench:
             for payload, row in zip(payloads, rows, strict=True)
         ]
 
-    def merge(self, sent: list[Sent], band_rows: int) -> None:
+    def merge(self, sent: list[Sent], band_rows: int, bits: int = PLAIN) -> None:
         """Merge the contributions into a new version, and discard it."""
         inputs = tuple(
             Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), contribution.weight)
             for i, contribution in enumerate(sent)
         )
-        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5), band_rows=band_rows)
+        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5), bits=bits, band_rows=band_rows)
         done, _ = self.merger.merge(action, self.state, sent)
         assert done.finite
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--width", type=int, default=4096)
-    parser.add_argument("--learners", type=int, default=8)
-    parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
-    parser.add_argument("--repeat", type=int, default=3)
-    parser.add_argument("--merge", choices=list(MERGE_RULES), default="orthogonalize")
-    args = parser.parse_args()
-    if min(args.width // 8, args.learners, args.threads, args.repeat) < 1:
-        parser.error("--width must be at least 8, and --learners, --threads and --repeat at least 1")
-    tune_allocator()  # These two settings are those of the syncer.
-    threadpool_limits(1, "blas")
-    bench = Bench(layer(args.width), args.threads, args.merge)
-    measure = partial(timed, values=bench.values, repeat=args.repeat)
-    payloads = [bench.payload(seed) for seed in range(args.learners)]
-    results = {
-        "copy_fp32": measure(partial(np.copyto, np.ones(bench.values, np.float32), bench.state.theta)),
-        "check": measure(partial(bench.check, payloads)),
-    }
-    sent = bench.check(payloads)
-    widths = [rows for rows in BAND_ROWS if rows <= max(args.width, BAND_ROWS[0])]
-    for rows in widths if MERGE_RULES[args.merge].orthogonalizes else widths[:1]:
-        merge = measure(partial(bench.merge, sent, rows))
-        results[f"merge, {rows} rows"] = merge | {"latency_s": round(merge["wall_ns"] * bench.values / 1e9, 2)}
-    write("merge", {**circumstances(), **vars(args), "values": bench.values, **results})
-
-
-if __name__ == "__main__":
-    main()

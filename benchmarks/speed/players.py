@@ -10,8 +10,6 @@ import asyncio
 import contextlib
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -59,7 +57,6 @@ from atoll.tensors.ranges import grids
 TOKENS = 100
 """Tokens per step."""
 HEARTBEAT_INTERVAL_S = 0.4
-PING_INTERVAL_S = 0.05
 CLOSING_S = 0.2
 """Time for gRPC to report the end of the pools' streams, which it cannot do once the loop is closed."""
 
@@ -73,7 +70,6 @@ class Player:
         self._access = access_to(ticket)
         self._up = ConnectionPool()
         self._down = ConnectionPool()
-        self._pings = ConnectionPool()
         self._payload = payload
         self._seals = seals
         self._outbox: asyncio.Queue[Any] = asyncio.Queue()
@@ -85,22 +81,8 @@ class Player:
         self._seq = self._steps = self._next_slot = 0
         self.closed = 0
         """Newest slot that has closed."""
-        self.closed_s: list[float] = []
-        """Times at which `closed` advanced."""
         self._sending = False
-        self.uploaded = self.merged = 0
         self.moved_bytes = 0
-        self.answers_ms: list[float] = []
-        """Round-trip time of each ping to the syncer."""
-
-    async def _ping(self) -> None:
-        """Ping the syncer on a connection of its own."""
-        self._connect(self._pings)
-        while True:
-            await asyncio.sleep(PING_INTERVAL_S)
-            before = time.perf_counter()
-            await self._pings.ask(Request())
-            self.answers_ms.append(1e3 * (time.perf_counter() - before))
 
     async def play(self, slots: int) -> None:
         """Take part in the run until `slots` slots have closed."""
@@ -143,13 +125,10 @@ class Player:
             case SeedRequest():
                 for fragment in range(len(self._captured)):
                     await self._upload(fragment, 0, message.turn)
-                self._ping_task = asyncio.create_task(self._ping())
             case UpdateReady():
                 await self._fetch(message)
             case Pace():
-                if message.slot > self.closed:
-                    self.closed = message.slot
-                    self.closed_s.append(time.perf_counter())
+                self.closed = max(self.closed, message.slot)
                 self._contribute_next()
             case Outcome():
                 self._settle(message.fragment, message.seq)
@@ -175,8 +154,6 @@ class Player:
         assert header is not None
         version = header.version
         merged = header.merged
-        if merged.seq == self._open.get(ready.fragment):
-            self.merged += 1
         self._anchors[ready.fragment] = max(version, self._anchors.get(ready.fragment, version))
         if len(self._anchors) == len(self._captured) and not self._steps:
             self._report()
@@ -213,7 +190,6 @@ class Player:
         )
         self._report()
         self._sending = True
-        self.uploaded += 1
         self._task = asyncio.create_task(self._upload_and_continue(fragment, self._seq))
 
     async def _upload_and_continue(self, fragment: int, seq: int, admission: int = 0) -> None:
@@ -270,7 +246,7 @@ def seals_of(layout: Layout, payload: memoryview) -> dict[int, bytes]:
     }
 
 
-def play(ticket: str, names: list[str], layout: Layout, slots: int) -> list[Player]:
+def play(ticket: str, names: list[str], layout: Layout, slots: int) -> None:
     """Run one player per name in this process, all from one buffer, until `slots` slots have closed."""
     size = max(layout.payload_sizes("bf16"))
     values = np.random.default_rng(0).standard_normal(size // 2, dtype=np.float32) * 1e-3
@@ -285,52 +261,23 @@ def play(ticket: str, names: list[str], layout: Layout, slots: int) -> list[Play
         await asyncio.sleep(CLOSING_S)
 
     asyncio.run(play_all())
-    return players
 
 
-class WatchedSyncer:
-    """A syncer process whose CPU time, disk writes and peak memory are sampled."""
+class SyncerProcess:
+    """A real syncer on the loopback. `words` are its further options."""
 
     def __init__(self, run: Path, words: list[str]) -> None:
         command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", *words]
-        self.popen = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-        assert self.popen.stdout is not None
+        self.popen = psutil.Popen(command, stdout=subprocess.PIPE, text=True)
         if not any("listens at" in line for line in self.popen.stdout):
             sys.exit(self.popen.wait())  # The syncer has printed its error.
         self.ticket = (run / "ticket").read_text().strip()
-        self._process = psutil.Process(self.popen.pid)
-        self.anonymous_bytes = self.resident_bytes = 0
-        """Peak memory without and with mapped files."""
-        self.written: list[tuple[float, int]] = []
-        """Bytes written to disk so far, by time.perf_counter()."""
-        self.cpu: list[tuple[float, float, float]] = []
-        """CPU seconds so far, of the process and of its event loop's thread, by time.perf_counter()."""
-        self._stopping = threading.Event()
-        threading.Thread(target=self._watch, daemon=True).start()
-
-    def _watch(self) -> None:
-        status = Path(f"/proc/{self.popen.pid}/status")
-        while not self._stopping.wait(0.05):
-            with contextlib.suppress(OSError, KeyError, psutil.Error):
-                rows = dict(line.split(":", 1) for line in status.read_text().splitlines())
-                self.anonymous_bytes = max(self.anonymous_bytes, int(rows["RssAnon"].split()[0]) * 1024)
-                self.resident_bytes = int(rows["VmHWM"].split()[0]) * 1024
-                self.written.append((time.perf_counter(), self._process.io_counters().write_bytes))
-                loop_s = sum(
-                    thread.user_time + thread.system_time
-                    for thread in self._process.threads()
-                    if thread.id == self.popen.pid
-                )
-                self.cpu.append((time.perf_counter(), self.cpu_s, loop_s))
 
     @property
     def cpu_s(self) -> float:
         """CPU seconds that the syncer has used so far."""
-        times = self._process.cpu_times()
-        return float(times.user + times.system)
+        return sum(self.popen.cpu_times()[:2])
 
     def end(self) -> None:
-        """Kill the syncer. The measurements remain available."""
-        self._stopping.set()
         self.popen.kill()
         self.popen.wait()

@@ -25,8 +25,9 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import atoll
+from atoll.protocol.config import INTERVAL
 from benchmarks.common import circumstances, write
-from benchmarks.speed.overhead import INTERVAL, start_syncer
+from benchmarks.speed.players import SyncerProcess
 
 RANKS = 2
 WIDTH = 2048
@@ -101,7 +102,8 @@ def main() -> None:
     layers = max(1, round(parser.parse_args().millions * 1e6 / (WIDTH * (WIDTH + 1))))
     bare = measure_ranks("", layers)
     with tempfile.TemporaryDirectory() as folder:
-        syncer, address = start_syncer(Path(folder) / "run", steps=STEPS, learners=1, fragments=INTERVAL)
+        address = str(Path(folder, "run"))
+        syncer = SyncerProcess(Path(address), [f"--steps={STEPS}", f"--set=fragments={INTERVAL}"]).popen
         joined = measure_ranks(address, layers)
         syncer.terminate()
         syncer.wait()

@@ -34,7 +34,7 @@ from atoll.learner.ranks.union import Role, assign_roles
 from atoll.protocol.config import INTERVAL
 from atoll.protocol.messages import SessionId
 from benchmarks.common import circumstances, print_table, write
-from benchmarks.speed.overhead import start_syncer
+from benchmarks.speed.players import SyncerProcess
 from benchmarks.speed.rehearsal.jobs import MACHINE_RANKS, MODELS, holdings_of
 
 STEP_S = {8: 1.4, 64: 0.2, 512: 0.1}
@@ -131,7 +131,8 @@ def measure_decision_s() -> float:
     """Return the mean time that a real learner spends in `step`, without its copies."""
     model = torch.nn.ParameterList(torch.zeros(64) for _ in range(4 * FRAGMENTS))
     with tempfile.TemporaryDirectory() as folder:
-        syncer, address = start_syncer(Path(folder) / "run", steps=10**7, learners=1, fragments=FRAGMENTS)
+        address = str(Path(folder, "run"))
+        syncer = SyncerProcess(Path(address), [f"--steps={10**7}", f"--set=fragments={FRAGMENTS}"])
         with atoll.join(model, torch.optim.SGD(model.parameters()), address=address, name="site") as learner:
             spent_ns = []
             for _ in range(INTERVAL + TIMED_STEPS):
@@ -141,8 +142,7 @@ def measure_decision_s() -> float:
                 learner.step(tokens=1, loss=1.0)
                 timings = learner.timings
                 spent_ns.append(timings["step"] - timings.get("capture", 0) - timings.get("apply", 0))
-        syncer.terminate()
-        syncer.wait()
+        syncer.end()
     return (spent_ns[-1] - spent_ns[-1 - TIMED_STEPS]) / TIMED_STEPS / 1e9
 
 

@@ -14,7 +14,8 @@ from torch import Tensor, nn
 
 from benchmarks.recipe.muon import RATE_SHARE, MuonAdamW, OwnMuon
 from benchmarks.recipe.training import set_rate
-from benchmarks.speedup.pretraining_task import LAYERS, Pretraining, attend, heads, initialize, rotated
+from benchmarks.speedup.gpt import LAYERS, attend, heads, initialize
+from benchmarks.speedup.pretraining_task import Pretraining, rotated
 
 ROWS = 32
 EXPERTS = 4

@@ -8,7 +8,6 @@ from __future__ import annotations
 import gzip
 import re
 from collections.abc import Callable
-from math import sqrt
 from pathlib import Path
 from statistics import fmean
 
@@ -19,12 +18,10 @@ from torch import Tensor, nn
 
 from atoll.errors import DataError
 from benchmarks.recipe.training import CLIP, WEIGHT_DECAY, make_optimizer
+from benchmarks.speedup.gpt import CONTEXT, HEAD_WIDTH, LAYERS, Gpt, attend, heads, initialize
 from benchmarks.speedup.tasks import Batch, Task
 
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
-CONTEXT = 32
-HEAD_WIDTH = 32
-LAYERS = 2
 HELD_OUT_ROWS = 4096
 PIECE_CHARACTERS = 5000
 MUON_LR_RATIO = 2.5
@@ -58,59 +55,9 @@ def _tokens(folder: Path, vocabulary: int) -> np.ndarray:
     return np.asarray(np.load(path))
 
 
-def _normalized(x: Tensor) -> Tensor:
-    return F.layer_norm(x, x.shape[-1:])
-
-
-def heads(qkv: Tensor) -> Tensor:
-    """Split [B, T, 3 C] into queries, keys and values [3, B, N, T, D]."""
-    return qkv.unflatten(-1, (3, -1, HEAD_WIDTH)).permute(2, 0, 3, 1, 4)
-
-
-def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-    """Return the causal attention of [B, N, T, D] as [B, T, C]."""
-    return F.scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2).flatten(2)
-
-
 def rotated(x_BNTD: Tensor) -> Tensor:
     left, right = x_BNTD.chunk(2, -1)
     return torch.cat([left * COS - right * SIN, left * SIN + right * COS], -1)
-
-
-def initialize(model: nn.Module, width: int) -> None:
-    for weight in model.parameters():
-        if weight.dim() == 2:
-            nn.init.normal_(weight, std=0.4 / sqrt(width))
-
-
-class Block(nn.Module):
-    """Causal attention and an MLP."""
-
-    def __init__(self, width: int) -> None:
-        super().__init__()
-        self.qkv = nn.Linear(width, 3 * width, bias=False)
-        self.out = nn.Linear(width, width, bias=False)
-        self.up = nn.Linear(width, 4 * width, bias=False)
-        self.down = nn.Linear(4 * width, width, bias=False)
-
-    def forward(self, x_BTC: Tensor) -> Tensor:
-        x_BTC = x_BTC + self.out(attend(*heads(self.qkv(_normalized(x_BTC)))))
-        return x_BTC + self.down(F.relu(self.up(_normalized(x_BTC))))
-
-
-class Gpt(nn.Module):
-    """Maps tokens [B, T] to logits [B, T, vocabulary]."""
-
-    def __init__(self, width: int, vocabulary: int) -> None:
-        super().__init__()
-        self.words = nn.Embedding(vocabulary, width)
-        self.positions = nn.Embedding(CONTEXT, width)
-        self.lm_head = nn.Linear(width, vocabulary, bias=False)
-        self.blocks = nn.Sequential(*(Block(width) for _ in range(LAYERS)))
-        initialize(self, width)
-
-    def forward(self, tokens: Tensor) -> Tensor:
-        return self.lm_head(_normalized(self.blocks(self.words(tokens) + self.positions.weight)))
 
 
 class LlamaBlock(nn.Module):

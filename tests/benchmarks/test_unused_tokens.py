@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from atoll.method.orthogonalize import _rescale
-from benchmarks.speedup.pretraining_task import CONTEXT, LlamaBlock
+from benchmarks.speedup.gpt import CONTEXT
+from benchmarks.speedup.pretraining_task import LlamaBlock
 from benchmarks.speedup.tasks import Batch, Task
 from benchmarks.speedup.trial import Machine, Trial, decoupled
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 from atoll.common.options import option
@@ -27,8 +28,8 @@ from atoll.protocol.config import check_between
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT, circumstances
-from benchmarks.faults.peers import processes
-from benchmarks.faults.peers.train import Site
+from benchmarks.faults.peers import processes, torchft_setup
+from benchmarks.faults.peers.train import ROWS_FILE, Site
 from benchmarks.speedup.results import PRETRAINING, RESULTS, spread, stored_trials, task_of
 
 STEP_S = 0.1
@@ -75,8 +76,10 @@ class Run(NamedTuple):
 
 def measure(site: Site, folder: Path) -> Run:
     """Train, and then evaluate. Only runs with links and faults get a whole curve."""
-    processes.install_torchft()
+    torchft_setup.install()
     task = task_of(PRETRAINING.recipe, OUT)
+    inputs, targets = task.batch(np.array(task.row_ids(None)))
+    np.save(folder / ROWS_FILE, torch.cat([inputs, targets[:, -1:]], dim=1).short().numpy())
     processes.run(site._replace(folder=str(folder)))
     result = torch.load(folder / "result0.pt")
     model = task.build(0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -18,11 +17,10 @@ import psutil
 from atoll.errors import RunError
 from atoll.testing.waiting import wait_for
 from benchmarks.common import ROOT
+from benchmarks.faults.peers.torchft_setup import LIGHTHOUSE, PYTHON
 from benchmarks.faults.peers.train import SITES, Site
 from tests.support.wan import links
 
-PACKAGES = ROOT / "build" / "torchft"
-"""torchft and the packages that it needs, apart from Atoll's own."""
 ADDRESS = f"{links.HUB}:7700"
 LINKS = ("region", "ocean", "region-300")
 """Links of all sites but the first, which runs beside the coordinator."""
@@ -49,25 +47,18 @@ OUTAGES = (
 )
 
 
-def install_torchft() -> None:
-    """Install torchft into its own folder, once. It uses the same PyTorch as Atoll."""
-    if not PACKAGES.exists():
-        pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(PACKAGES))
-        subprocess.run([*pip, "-r", Path(__file__).with_name("requirements.txt")], check=True)
-
-
 def _coordinator_command(site: Site) -> tuple[object, ...]:
     if site.system == "atoll":
         run = ("--run", Path(site.folder, "run"), "--steps", site.steps, "--expected-learners", SITES)
         return "-m", "atoll", "syncer", *run, "--listen", ADDRESS
     settings = ("--min_replicas", 1, *(("--heartbeat_timeout_ms", 1000) if site.step_s else ()))
-    return PACKAGES / "bin" / "torchft_lighthouse", *settings, "--bind", ADDRESS
+    return LIGHTHOUSE, *settings, "--bind", ADDRESS
 
 
 def _start(site: Site, machine: links.Machine) -> subprocess.Popen[str]:
-    packages = [ROOT] if site.system == "atoll" else [ROOT, PACKAGES]
+    python = sys.executable if site.system == "atoll" else PYTHON
     environ = links.environment() | {
-        "PYTHONPATH": os.pathsep.join(map(str, packages)),
+        "PYTHONPATH": str(ROOT),
         "TORCHFT_LIGHTHOUSE": f"http://{ADDRESS}",
         "GLOO_SOCKET_IFNAME": machine.device or "wan1",
         "ATOLL_JOIN": str(Path(site.folder, "run")),
@@ -76,7 +67,7 @@ def _start(site: Site, machine: links.Machine) -> subprocess.Popen[str]:
     script = ("-m", "benchmarks.faults.peers.train", json.dumps(site._replace(host=machine.address)))
     words = _coordinator_command(site) if site.number == COORDINATOR else script
     with Path(site.folder, f"process{site.number}.log").open("a") as log:
-        return machine.start(sys.executable, *words, env=environ, stdout=log, stderr=log)
+        return machine.start(python, *words, env=environ, stdout=log, stderr=log)
 
 
 def _cause_outages(processes: list[subprocess.Popen[str]], restart: Callable[[int], None], length_s: float) -> None:

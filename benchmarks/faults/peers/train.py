@@ -1,35 +1,38 @@
-"""One site of the comparison. processes.py starts it with a `Site` as JSON."""
+"""One site of the comparison. processes.py starts it with a `Site` as JSON.
+
+torchft's sites run on Python 3.13, and so cannot import Atoll.
+"""
 
 from __future__ import annotations
 
 import json
 import os
-import socket
 import sys
 import time
 from collections.abc import Iterator
-from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 
-import atoll
-from atoll.protocol.config import INTERVAL
-from atoll.testing.waiting import wait_for
-from benchmarks.common import OUT
+from benchmarks.faults.peers.torchft_setup import FRAGMENTS, INTERVAL, diloco, manager_of
 from benchmarks.recipe.schedule import rate_factor
-from benchmarks.recipe.training import CLIP, WARMUP, set_rate
-from benchmarks.speedup.results import PRETRAINING, task_of
-from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
+from benchmarks.speedup.gpt import CONTEXT, Gpt
 
 SITES = 4
 CURVE_POINTS = 40
-FRAGMENTS = 2
-"""Fragments of torchft's DiLoCo."""
+ROWS_FILE = "rows.npy"
+"""The training text, as tokens [rows, CONTEXT + 1]."""
+# The pretraining recipe; a test checks that.
+WIDTH = 64
+VOCABULARY = 512
+BATCH_ROWS = 64
+WEIGHT_DECAY = 0.1
+WARMUP = 0.05
+CLIP = 1.0
 
 
 class Site(NamedTuple):
@@ -38,7 +41,7 @@ class Site(NamedTuple):
     system: str
     step_s: float
     """Each step's computation is padded to this time. 0: no padding, and the run lasts for `steps` steps."""
-    steps: int = PRETRAINING.steps
+    steps: int = 1536
     seed: int = 0
     folder: str = ""
     number: int = 0
@@ -46,8 +49,8 @@ class Site(NamedTuple):
     """Address at which the other sites reach this one."""
     starts: int = 0
     """Earlier starts of this site, so that it reads new rows."""
-    lr: float = PRETRAINING.lr
-    decay_factor: float = PRETRAINING.decay_factor
+    lr: float = 0.008
+    decay_factor: float = 0.25
     outer_lr: float = 0.7
     outer_momentum: float = 0.5
     delay_steps: int = 11
@@ -60,16 +63,14 @@ class Training:
     """The model, data and step time, which all systems share."""
 
     def __init__(self, site: Site) -> None:
-        task = task_of(PRETRAINING.recipe, OUT)
-        machines = (Machine(),) * SITES
-        trial = Trial(machines=machines, steps=site.steps, seed=site.seed, lr=site.lr, decay_factor=site.decay_factor)
-        trainee = Trainee(trial, task)
+        torch.manual_seed(site.seed)
         self.site = site
-        self.model = trainee.model
-        self.optimizer = trainee.optimizer
-        self._reader = Reader(trial, task, site.number, site.starts)
-        self._rows = task.rows // SITES
-        self.tokens = self._rows * task.row_tokens
+        self.model = Gpt(WIDTH, VOCABULARY)
+        settings = {"betas": (0.9, 0.95), "weight_decay": WEIGHT_DECAY * site.decay_factor, "fused": True}
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), site.lr, **settings)
+        self._rows = np.load(Path(site.folder, ROWS_FILE), mmap_mode="r")
+        self._random = np.random.default_rng([site.seed, site.number, site.starts])
+        self.tokens = BATCH_ROWS // SITES * CONTEXT
         self._steps = 0
         self._began_s = 0.0
         self._longest_s = 0.0
@@ -80,7 +81,8 @@ class Training:
         site = self.site
         start = Path(self.site.folder, "start")
         Path(site.folder, f"ready{site.number}").touch()
-        wait_for(start.exists, "the other sites")
+        while not start.exists():
+            time.sleep(0.05)
         self._began_s = start.stat().st_mtime
         while True:
             elapsed_s = time.time() - self._began_s
@@ -90,10 +92,16 @@ class Training:
             yield share
             self._longest_s = max(self._longest_s, time.time() - self._began_s - elapsed_s)
 
+    def draw(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the inputs and the targets of this site's next batch."""
+        row_ids = self._random.integers(0, len(self._rows), BATCH_ROWS // SITES)
+        rows = torch.from_numpy(self._rows[row_ids]).long()
+        return rows[:, :-1], rows[:, 1:]
+
     def backward(self) -> float:
         """Compute the gradients of one batch, and return its loss."""
         due_s = time.monotonic() + self.site.step_s
-        inputs, targets = self._reader.draw(self._rows)
+        inputs, targets = self.draw()
         self.optimizer.zero_grad()
         loss = F.cross_entropy(self.model(inputs).flatten(0, 1), targets.flatten())
         loss.backward()
@@ -104,7 +112,7 @@ class Training:
     def update(self, progress: float) -> None:
         """Take the optimizer's step at this point of the schedule."""
         nn.utils.clip_grad_norm_(self.model.parameters(), CLIP)
-        set_rate(self.optimizer, self.site.lr * rate_factor(progress, warmup=WARMUP))
+        self.optimizer.param_groups[0]["lr"] = self.site.lr * rate_factor(progress, warmup=WARMUP)
         self.optimizer.step()
 
     def save(self, tokens: int = 0) -> None:
@@ -116,6 +124,8 @@ class Training:
 
 def train_with_atoll(training: Training) -> None:
     """Train as docs/guide/pretraining.md describes."""
+    import atoll
+
     with atoll.join(training.model, training.optimizer) as learner:
         for _ in training.ticks():
             loss = training.backward()
@@ -127,33 +137,9 @@ def train_with_atoll(training: Training) -> None:
 
 def torchft_manager(training: Training, **options: Any) -> Any:
     """Create the manager of one replica. Its timeouts are short, like the run."""
-    from torchft import Manager, ProcessGroupGloo
-
-    def load(loaded: dict[str, Any]) -> None:
-        training.model.load_state_dict(loaded["model"])
-        training.optimizer.load_state_dict(loaded["optimizer"])
-
-    host = training.site.host
-    socket.gethostname = lambda: host  # torchft serves its checkpoints under this name.
-    store = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False)
-    manager = Manager(
-        pg=ProcessGroupGloo(timeout=timedelta(seconds=5 if training.site.step_s else 60)),
-        load_state_dict=load,
-        state_dict=lambda: {"model": training.model.state_dict(), "optimizer": training.optimizer.state_dict()},
-        min_replica_size=1,
-        replica_id=f"site{training.site.number}",
-        connect_timeout=timedelta(seconds=1),  # A longer one lets the backoff grow while the lighthouse is down.
-        quorum_retries=100,  # With the default of 0, all sites fail when the lighthouse is lost.
-        rank=0,
-        world_size=1,
-        store_addr=host,
-        store_port=store.port,
-        hostname=host,
-        init_sync=False,  # All sites start from the same seed.
-        **options,
-    )
-    manager.store = store  # The store must live as long as the manager.
-    return manager
+    site = training.site
+    timeout_s = 5 if site.step_s else 60
+    return manager_of(training.model, training.optimizer, site.host, f"site{site.number}", timeout_s, **options)
 
 
 def train_synchronously(training: Training) -> None:
@@ -176,23 +162,19 @@ def train_synchronously(training: Training) -> None:
 
 def train_with_diloco(training: Training) -> None:
     """Train with torchft's streaming DiLoCo. The result is the global model, without this site's own share."""
-    from torchft.local_sgd import DiLoCo
-
     site = training.site
     model = training.model
     turn_steps = INTERVAL // FRAGMENTS
     layers = [model.words, model.positions, *model.blocks, model.lm_head]
-    fragments = [nn.ModuleList(layers[first::FRAGMENTS]) for first in range(FRAGMENTS)]
-    outer = [torch.optim.SGD(x.parameters(), site.outer_lr, site.outer_momentum, nesterov=True) for x in fragments]
     manager = torchft_manager(training, use_async_quorum=False)
-    overlap = {"fragment_sync_delay": site.delay_steps, "fragment_update_alpha": site.alpha, "use_bucketization": True}
-    with DiLoCo(manager, fragments, training.optimizer, outer, sync_every=INTERVAL, **overlap) as diloco:
+    outer = {"outer_lr": site.outer_lr, "outer_momentum": site.outer_momentum}
+    with diloco(manager, layers, training.optimizer, **outer, delay_steps=site.delay_steps, alpha=site.alpha) as method:
         for step, share in enumerate(training.ticks()):
             if share >= 1 and step % turn_steps == 0 and site.number == 0:  # processes.py stops the other sites.
                 break
             training.backward()
             training.update(share)
-        diloco._restore_parameters()
+        method._restore_parameters()
     training.save(manager.batches_committed() * turn_steps * training.tokens)
 
 

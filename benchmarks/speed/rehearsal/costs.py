@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed.rehearsal.costs
 
-The stored costs stay frozen, so that a real run can test the predictions (`benchmarks.speed.real_width`).
+The stored costs stay frozen, so that a real run can test the predictions (`benchmarks.speed.billion`).
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import make_layout
 from atoll.testing.ports import free_port
 from benchmarks.common import circumstances
-from benchmarks.speed import agent, merge
+from benchmarks.speed import merge
+from benchmarks.speed.rehearsal import stand_ins
 
 FILE = Path(__file__).with_name("costs.json")
 REAL_RUN_FACTOR = 1.5
@@ -82,6 +83,8 @@ class Costs:
     """Time per parameter of a merge, without its contributions and its orthogonalization."""
     contribution_ns: float
     """Time per parameter of each contribution to a merge."""
+    encode_ns: float
+    """Time per parameter of quantizing an update, which happens once per merge."""
     work_ns: float
     """Time per unit of `estimate_band_cost`."""
     file_ns: float
@@ -92,6 +95,10 @@ class Costs:
 
     def transfer(self, bits: int) -> TransferCosts:
         return self.plain if bits == PLAIN else self.quantized
+
+    def merge_per_value_ns(self, contributions: int, bits: int) -> float:
+        """Return the time of a merge without its orthogonalization."""
+        return self.merge_ns + contributions * self.contribution_ns + (0 if bits == PLAIN else self.encode_ns)
 
     def scaled(self, factor: float) -> Costs:
         """Return the costs on cores that are slower by this factor."""
@@ -113,26 +120,22 @@ def calibrated_costs() -> Costs:
     return replace(costs.scaled(REAL_RUN_FACTOR), work_ns=costs.work_ns)
 
 
-def _cpu_ns(work: Callable[[], object]) -> float:
-    return merge.timed(work, values=1, repeat=REPEATS)["cpu_ns"]
-
-
-def _merge_ns(rule: str, contributions: int) -> float:
+def _merge_ns(rule: str, contributions: int, bits: int = PLAIN) -> float:
     """Return the CPU time per parameter of merging a layer, with whole matrices."""
     bench = merge.Bench(merge.layer(WIDTH), 1, rule)
-    sent = bench.check([bench.payload(seed) for seed in range(contributions)])
-    return _cpu_ns(partial(bench.merge, sent, WIDTH)) / bench.values
+    sent = bench.check(bench.payloads(contributions))
+    return merge.cpu_ns(partial(bench.merge, sent, WIDTH, bits)) / bench.values
 
 
-def _transfer_costs(bits: int, averaging_ns: float) -> TransferCosts:
-    """Time a real agent with a real syncer, whose merges take `averaging_ns` per parameter."""
-    measured = agent.measure(bits, values=200_000_000, duration_s=20.0)
-    shard = measured["syncer"]["million_per_cpu_s"]
+def _transfer_costs(bits: int) -> TransferCosts:
+    """Time real agents with a real syncer. Its merges and its relay have their own costs, and are left out."""
+    measured = stand_ins.measure(bits, values=48_000_000, duration_s=20.0)
+    merge_share_ns = _merge_ns("average", stand_ins.SITES, bits) / stand_ins.SITES
     return TransferCosts(
-        agent_ns=round(1e3 / measured["agent"]["million_per_cpu_s"]["all"], 1),
-        agent_serial_ns=round(1e3 / measured["serial_million_per_s"], 1),
-        shard_ns=round(1e3 / shard["all"] - averaging_ns, 1),
-        shard_serial_ns=round(1e3 / shard["event_loop"], 1),
+        agent_ns=round(measured.agent_ns, 1),
+        agent_serial_ns=round(measured.agent_serial_ns, 1),
+        shard_ns=round(measured.syncer_ns - measured.relay_ns - merge_share_ns, 1),
+        shard_serial_ns=round(measured.syncer_loop_ns, 1),
     )
 
 
@@ -140,7 +143,7 @@ def _file_ns() -> float:
     values = torch.randn(50_000_000).numpy()
     with tempfile.TemporaryDirectory() as folder:
         paths = (Path(folder, str(number)) for number in range(REPEATS))
-        return _cpu_ns(lambda: write_tensors(next(paths), Tensors(values))) / int(values.nbytes)
+        return merge.cpu_ns(lambda: write_tensors(next(paths), Tensors(values)), REPEATS) / int(values.nbytes)
 
 
 def _start_ns() -> float:
@@ -201,18 +204,18 @@ def measure_costs() -> Costs:
     """Time real transfers, relays, merges and files on this machine."""
     tune_allocator()  # These two settings are those of the syncer.
     threadpool_limits(1, "blas")
-    averaging_ns = _merge_ns("average", 1)
     one_ns = _merge_ns("rda", 1)
     contribution_ns = (_merge_ns("rda", 8) - one_ns) / 7
     layer = make_layout(merge.layer(WIDTH), 1)
     bands_ns = (_merge_ns("orthogonalize", 1) - one_ns) * layer.size
     return Costs(
-        plain=_transfer_costs(PLAIN, averaging_ns),
-        quantized=_transfer_costs(4, averaging_ns),
+        plain=_transfer_costs(PLAIN),
+        quantized=_transfer_costs(4),
         relay_ns=round(median(_relay_ns(Framing.PLAIN) for _ in range(REPEATS)), 2),
         websocket_ns=round(median(_relay_ns(Framing.WEBSOCKET) for _ in range(REPEATS)), 2),
         merge_ns=round(one_ns - contribution_ns, 1),
         contribution_ns=round(contribution_ns, 2),
+        encode_ns=round(_merge_ns("rda", 1, bits=4) - one_ns, 1),
         work_ns=round(bands_ns / estimate_band_cost(layer, WIDTH).per_merge, 2),
         file_ns=round(_file_ns(), 2),
         start_ns=round(_start_ns(), -7),

@@ -126,7 +126,7 @@ class Load:
 
     @property
     def _merge_cpu_ns(self) -> float:
-        per_value_ns = self._costs.merge_ns + self._job.sites * self._costs.contribution_ns
+        per_value_ns = self._costs.merge_per_value_ns(self._job.sites, self._job.bits)
         return per_value_ns * self.layout.size / len(self.layout.fragments)
 
     def merge_ns(self, round_ns: float) -> float:

@@ -16,17 +16,15 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.site_link.shared_memory import plan_of
 from atoll.storage.directory.run_directory import read_layout, read_settings
 from atoll.storage.tape.files import read_tape
-from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, RecoveredLine, SeedLine, SlotLine, TrafficLine
+from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, RecoveredLine, SeedLine, SlotLine
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.memory_budget import MODEL_BYTES, needed_memory_bytes
 from atoll.syncer.persistence.bootstrap import present_plan
 from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
 from benchmarks.conditions import model_bytes
+from benchmarks.speed.processes import family
 from benchmarks.speed.rehearsal.costs import Costs
-
-TRAINING_BYTES = 16
-"""Bytes per parameter of the weights, their gradients and Adam's state."""
 
 
 class Usage:
@@ -42,7 +40,7 @@ class Usage:
     def sample(self, name: str, root: psutil.Process) -> None:
         """Add the processes below `root`. Shared memory counts once, in equal parts for the processes that map it."""
         memory_bytes = Counter[str]()
-        for process in _family(root):
+        for process in family(root):
             with contextlib.suppress(psutil.Error):
                 role = _role(" ".join(process.cmdline()))
                 if role:
@@ -64,36 +62,9 @@ def _role(command: str) -> str:
         "atoll.syncer": "syncer",
         "atoll run": "launcher",
         "keeper": "",
-        "distributed.run": "",
-        "on_cpu": "torchtitan",
         "billion_site": "script",
     }
     return next((role for part, role in roles.items() if part in command), "")
-
-
-def _family(root: psutil.Process) -> list[psutil.Process]:
-    try:
-        return [root, *root.children(recursive=True)]
-    except psutil.NoSuchProcess:
-        return []
-
-
-def kill(root: psutil.Popen) -> None:
-    for process in _family(root):
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.kill()
-    root.wait()
-
-
-def records_of(run: Path) -> list[Record | None]:
-    """Return the lines of a run's tape; none before the run has begun."""
-    if not (run / "tape").is_dir():
-        return []
-    return [entry.record for entry in read_tape(run / "tape")]
-
-
-def merges_of(run: Path) -> list[SlotLine]:
-    return [line for line in records_of(run) if isinstance(line, SlotLine) and line.merged]
 
 
 class Prediction:
@@ -110,7 +81,6 @@ class Prediction:
         self._placement = Placement(self._config.shards, usable_cores())
         self.cpu_ns["syncer"] = costs.start_ns * (1 + len(self._placement.workers))
         self._online: set[str] = set()
-        self._bits = PLAIN
         for entry in read_tape(run / "tape"):
             self._add(entry.record)
         for name in self._online:  # The last updates are in fp32, and so twice as large.
@@ -127,8 +97,6 @@ class Prediction:
                 processes = 1 + len(shards_by_process(self._layout.size, self._config.shards, usable_cores()))
                 self.cpu_ns[f"{line.session.name} agent"] += processes * self._costs.start_ns
                 self._add_transfer(line.session.name, self._layout.size, PLAIN)
-            case TrafficLine():
-                self._bits = line.bits
             case SeedLine() | CheckpointLine() if line.checkpoint is not None:
                 self.cpu_ns["syncer"] += self._costs.file_ns * line.checkpoint.size_bytes
             case RecoveredLine():
@@ -142,8 +110,8 @@ class Prediction:
         self._online = {work.id.session.name for work in line.merged}
         for work in line.merged:
             self._add_transfer(work.id.session.name, values, PLAIN if work.wire_bytes >= 2 * values else 4)
-            self._add_transfer(work.id.session.name, values, self._bits)
-        self.cpu_ns["syncer"] += values * (costs.merge_ns + len(line.merged) * costs.contribution_ns)
+            self._add_transfer(work.id.session.name, values, line.bits)
+        self.cpu_ns["syncer"] += values * costs.merge_per_value_ns(len(line.merged), line.bits)
         self.cpu_ns["syncer"] += costs.work_ns * estimate_band_cost(self._layout, line.band_rows).per_merge
 
     def _add_recovery(self, line: RecoveredLine) -> None:
@@ -157,8 +125,7 @@ class Prediction:
         transfer = self._costs.transfer(bits)
         self.cpu_ns[f"{name} agent"] += values * transfer.agent_ns / 2
         self.cpu_ns["syncer"] += values * transfer.shard_ns / 2
-        if self._config.shards > 1:
-            self.cpu_ns["syncer"] += values * bits / 8 * self._costs.relay_ns
+        self.cpu_ns["syncer"] += values * bits / 8 * self._costs.relay_ns
 
     def memory_bytes(self, process: str) -> float:
         """Return the peak memory of a process, or 0 if the rehearsal does not predict it."""
@@ -167,9 +134,7 @@ class Prediction:
             return needed_memory_bytes(self._config, layout, self._sites, self._placement, None)
         # An agent and its learner each keep a copy of the model in bf16, and count half of their shared memory.
         atoll_bytes = model_bytes(layout, PLAIN) + plan_of(layout, self._config).total_bytes / 2
-        if process.endswith("agent"):
-            return atoll_bytes
-        return TRAINING_BYTES * layout.size + atoll_bytes if process.endswith("torchtitan") else 0
+        return atoll_bytes if process.endswith("agent") else 0
 
 
 def rows(usage: Usage, prediction: Prediction) -> Iterator[dict[str, object]]:

@@ -1,14 +1,9 @@
-"""Does anything get slower with age? Times a run in a real bucket, before and after adding a month to its tape.
-
-    python -m benchmarks.faults.old_run [MERGES]
+"""Times commands and a takeover on a run in a bucket, before and after its tape gets the lines of many merges.
 
 The added files repeat the lines of one real slot of four learners, and leave the run's state as it was. The newest
 file is full, which is the worst case.
 """
 
-from __future__ import annotations
-
-import argparse
 import itertools
 import subprocess
 import time
@@ -23,11 +18,12 @@ from atoll.monitor.view.overview import Overview
 from atoll.storage.directory.terms import newest_number
 from atoll.storage.tape import records
 from atoll.storage.tape.files import FILE_BYTES_MAX, TapeReader, encode_line, load_past, tape_file
-from benchmarks.common import circumstances, write
 from benchmarks.faults.takeover import ATOLL, URL, Run
+from benchmarks.table.rows import Row
 from tests.support.launched_runs import SCRIPT
 
-MERGES = 1_300_000
+MERGES = 43_200
+"""One day of slots. Building a month's tape takes longer than the whole table."""
 SLOT_NS = 2 * 10**9
 LEARNERS = 4
 SEGMENT_BYTES = 128 * 1024
@@ -48,8 +44,8 @@ def repeat_slot(lines: list[Any], merges: int) -> Iterator[records.Record]:
         yield from (replace(line, now_ns=now_ns, slot=len(lines) + number) for line in (*quorum_and_close, slot))
 
 
-def extend_tape(run: Run, merges: int) -> int:
-    """Append files to the tape of a paused run, and return its size."""
+def extend_tape(run: Run, merges: int) -> None:
+    """Append files to the tape of a paused run."""
     tape = run.path / "tape"
     assert isinstance(tape, BucketPath)
     past = load_past(tape, COUNT_MAX)
@@ -78,13 +74,12 @@ def extend_tape(run: Run, merges: int) -> int:
         pass
     add_file(itertools.repeat(records.NoticeLine(now_ns, "x" * 300)), SEGMENT_BYTES)
     Overview(run.path).update()  # A syncer does this after each file.
-    return sum(file.size_bytes for file in files)
 
 
 def time_command(*words: object) -> float:
     began_s = time.monotonic()
     subprocess.run([*ATOLL, *map(str, words)], check=True, stdout=subprocess.DEVNULL)
-    return round(time.monotonic() - began_s, 1)
+    return time.monotonic() - began_s
 
 
 def measure(run: Run) -> dict[str, float]:
@@ -92,21 +87,21 @@ def measure(run: Run) -> dict[str, float]:
     run.tape = TapeReader(run.path / "tape", first=-1)
     term = newest_number(run.path)
     took_s = {
-        "status": time_command("status", URL),
-        "dashboard": time_command("dashboard", URL, "--save", run.folder / "page"),
+        "`atoll status`": time_command("status", URL),
+        "`atoll dashboard --save`": time_command("dashboard", URL, "--save", run.folder / "page"),
     }
     syncer = run.syncer(0)
-    took_s["continue"] = run.wait(lambda: run.merges(term + 1))
+    took_s["Continue until the first merge"] = run.wait(lambda: run.merges(term + 1))
     standby = run.syncer(1)
     run.wait(lambda: run.merges(term + 1) >= 12)
     run.destroy(0, syncer)
-    took_s["takeover"] = run.wait(lambda: run.merges(term + 2))
+    took_s["Take over until the first merge"] = run.wait(lambda: run.merges(term + 2))
     standby.terminate()
-    took_s["pause"] = run.wait(lambda: standby.poll() is not None)
+    took_s["Pause"] = run.wait(lambda: standby.poll() is not None)
     return took_s
 
 
-def main(merges: int) -> None:
+def commands() -> Iterator[Row]:
     with ExitStack() as stack:
         run = Run(stack, "127.0.0.1")
         syncer = run.syncer(
@@ -119,13 +114,6 @@ def main(merges: int) -> None:
         syncer.terminate()
         syncer.wait()
         young_s = measure(run)
-        tape_bytes = extend_tape(run, merges)
-        old_s = measure(run)
-        figures = {"young_s": young_s, "merges": merges, "tape_bytes": tape_bytes, "old_s": old_s}
-        write("old-run", circumstances() | figures)
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("merges", nargs="?", type=int, default=MERGES)
-    main(parser.parse_args().merges)
+        extend_tape(run, MERGES)
+        for job, old_s in measure(run).items():
+            yield Row(f"{job}, after {MERGES:,} merges", "s", old_s, "a new run", young_s[job])
