@@ -20,10 +20,16 @@ def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
 
     More threads would be slower, because the kernel pauses all of them when the container's CPU quota is used up.
     """
-    cores = os.process_cpu_count() or 1
+    cores = _available_cores()
     for quota in _quotas(proc, cgroups):
         cores = min(cores, int(quota))
     return max(1, cores)
+
+
+def _available_cores() -> int:
+    if hasattr(os, "sched_getaffinity"):  # macOS lacks this call
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 def allow_cores_of(source_pid: int, pid: int) -> None:
