@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases, activate
+from atoll.learner.pytorch.data.numbered_stream import WINDOW_BATCHES
 from atoll.protocol.messages import Report
 from atoll.protocol.problems import ProblemKind
 from atoll.storage.tape.data_ledger import DataLedger
@@ -111,7 +112,7 @@ class Run:
         self.samples: list[Any] = []
         self.refusals: list[str] = []
         self.excused = 0
-        """Samples that may repeat, because a site was killed before it reported them."""
+        """Samples that may repeat, because a site was killed or refused before it reported them."""
         self.fleet = Fleet(len(founders))
         self.fleet.by = script.by
         self._script = script
@@ -173,8 +174,8 @@ class Run:
             self.samples += site.train()
         except ConfigError as error:
             self.refusals.append(str(error))
-            if site.leader.steps:
-                self._excuse_unreported(site)
+            # A site trains on a window's batches before anyone can compare them.
+            self.excused += min(site.leader.steps, WINDOW_BATCHES) * site.setup.ranks * site.setup.batch
             self._sites.remove(site)
             site.kill()
 

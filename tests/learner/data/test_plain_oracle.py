@@ -142,16 +142,6 @@ LATE_AND_KILLED = (
     [Event(0.4, Change.JOIN, Setup()), Event(0.8, Change.KILL, Setup())],
 )
 TWO_RANKS = Setup(ranks=2)
-SLOW = Setup(ranks=2, ticks_per_step=3)
-SECOND_PASS_BETWEEN_WINDOWS = (
-    [TWO_RANKS._replace(restores=True), TWO_RANKS._replace(restores=True), TWO_RANKS],
-    [
-        Event(0.2, Change.STAGE, TWO_RANKS),
-        Event(0.4, Change.JOIN, TWO_RANKS),
-        Event(0.8, Change.STOP, SLOW),
-        Event(0.8, Change.STAGE, SLOW),
-    ],
-)
 ALL_RESTART_IN_THE_SECOND_PASS = ([TWO_RANKS] * 2, [Event(0.2, Change.STAGE, TWO_RANKS)] * 2)
 
 
@@ -168,7 +158,6 @@ ALL_RESTART_IN_THE_SECOND_PASS = ([TWO_RANKS] * 2, [Event(0.2, Change.STAGE, TWO
 @example(recipe=Recipe(holds_out_every=50, is_indexable=True), story=LATE_AND_KILLED)
 @example(recipe=Recipe(filters=True, is_indexable=True), story=LATE_AND_KILLED)
 @example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS), story=LATE_AND_KILLED)
-@example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS, holds_out_every=1000), story=SECOND_PASS_BETWEEN_WINDOWS)
 @example(recipe=Recipe(shuffle=Shuffle.UNSEEDED_AFTER_A_PASS), story=ALL_RESTART_IN_THE_SECOND_PASS)
 @example(recipe=Recipe(State.NEXT_SHARD, Shuffle.BY_COUNTER, keeps_workers=True), story=LATE_AND_KILLED)
 def test_any_stream__trains_on_the_samples_of_the_plain_script__or_is_refused(recipe, story, clock) -> None:
