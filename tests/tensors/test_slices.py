@@ -111,7 +111,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         assert torch.equal(model["w"], region.of(3 * VALUES))
 
 
-@pytest.mark.parametrize(("values", "expected"), [(4_000, 6), (40_000, 12), (70_000, 24)])
+@pytest.mark.parametrize(("values", "expected"), [(4_000, 6), (70_000, 6), (500_000, 12), (1_000_000, 24)])
 def test_small_models__get_fewer_fragments(values: int, expected: int) -> None:
     specs = [TensorSpec(f"w{index}", (values,), "float32") for index in range(24)]
     assert fragments_of(specs, 24) == fragments_of(specs, 24, shards=8) == expected

@@ -76,7 +76,7 @@ def test_rate_limit__of_one_site__does_not_throttle_another() -> None:
 def test_every_end_of_a_ticket__locks_out_that_site_once(tmp_path: Path, how: str) -> None:
     locked_out = []
     file = tmp_path / "sites/lab.json"
-    watch = ticket_watch.TicketWatch(tmp_path, lambda tickets: None, lambda site, text, _: locked_out.append(site))
+    watch = ticket_watch.TicketWatch(tmp_path, lambda tickets: None, lambda event: locked_out.append(event.site))
     for site in ("lab", "other"):
         write_site_ticket(tmp_path, replace(TICKET, site=site))
     watch.load()
@@ -102,7 +102,7 @@ def test_directory_that_cannot_be_read__locks_out_nobody__but_tickets_still_expi
     run.mkdir()
     write_site_ticket(run, TICKET)
     write_site_ticket(run, replace(TICKET, site="guest", expires_s=now_s + 1000))
-    watch = ticket_watch.TicketWatch(run, lambda tickets: None, lambda site, text, _: locked_out.append(text))
+    watch = ticket_watch.TicketWatch(run, lambda tickets: None, lambda event: locked_out.append(event.message))
     watch.load()
     run.rename(tmp_path / "away")
     monkeypatch.setattr(ticket_watch, "POLL_S", 0)

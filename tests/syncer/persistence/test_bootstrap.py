@@ -26,7 +26,7 @@ from tests.support.fake_run import FakeRun
 def test_steps__are_rounded_up_to_the_slots_that_the_model_makes__and_that_is_said(
     tmp_path: Path, asked: int, steps: int
 ) -> None:
-    tensors = [TensorSpec(f"t{i}", (70_000,), "float32") for i in range(8)]
+    tensors = [TensorSpec(f"t{i}", (1_000_000,), "float32") for i in range(8)]
     options = SyncerOptions(run_dir=tmp_path / "run", settings={"steps": asked, "interval": 24})
     bootstrap = Bootstrap(options)
     bootstrap.open_directory()
