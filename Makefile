@@ -51,13 +51,17 @@ check: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
 	$(PYTEST) -m "not slow" $(addprefix --ignore=,$(CORE))
 
-# megatron-core has no wheel for this Python, so build_helpers.py compiles its one native module.
-# litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
-$(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements*.txt)
-	$(PIP) -e ".[torch,jax,dev,slow]"
-	$(PIP) --no-deps litdata zstd
+$(VENV)/.titan: $(VENV)/.dev tests/scripts/titan/requirements.txt
+	$(PIP) datasets tensorboard cloudpickle einops httpx pillow
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
+	touch $@
+
+# megatron-core has no wheel for this Python, so build_helpers.py compiles its one native module.
+# litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
+$(VENV)/.slow: $(VENV)/.titan $(wildcard tests/scripts/*/requirements*.txt)
+	$(PIP) -e ".[torch,jax,dev,slow]"
+	$(PIP) --no-deps litdata zstd
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan-0.5 \
 		-r tests/scripts/titan/requirements-0.5.txt
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \
@@ -145,8 +149,9 @@ lint: dev
 docs: dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-bench: dev
-	$(BIN)/python -m benchmarks.speed.overhead
+# Writes docs/reference/speed.md. It needs an idle machine, and micromamba for torchft and a local bucket.
+bench: $(VENV)/.titan
+	$(BIN)/python -m benchmarks.table
 
 audit: install
 	$(BIN)/python -m tools.audit $(RUN)

@@ -30,6 +30,7 @@ nav:  # Pages have no titles here, so that each has only one name: its heading.
       - guide/security.md
   - Results:
       - reference/quality.md
+      - reference/speed.md
       - benchmarks/paper/README.md
       - benchmarks/README.md
   - Reference:

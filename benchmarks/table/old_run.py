@@ -108,7 +108,7 @@ def commands() -> Iterator[Row]:
             0, "--address", ",".join(run.addresses[:2]), "--steps", "10000000", "--expected-learners", "4"
         )
         run.wait((run.path / "listening.json").exists)
-        site = "--run", run.folder / "site", "--learners", LEARNERS, SCRIPT, "--step-s", 0.1
+        site = "--run", run.folder / "site", "--quiet", "--learners", LEARNERS, SCRIPT, "--step-s", 0.1
         run.start(*ATOLL, "run", *site, ATOLL_JOIN=(run.path / "ticket").read_bytes().decode())
         run.wait(lambda: run.merges(1) >= 12)
         syncer.terminate()

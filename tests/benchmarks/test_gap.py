@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
+import torch
 
 from benchmarks.common import OUT, ROOT
 from benchmarks.conditions import CONDITIONS
-from benchmarks.faults.peers import compare
+from benchmarks.faults.peers import compare, train
 from benchmarks.paper import gap
-from benchmarks.speedup.results import RESULTS, Job, Results
-from benchmarks.speedup.trial import Outcome
+from benchmarks.speedup.results import PRETRAINING, RECIPES, RESULTS, Job, Results
+from benchmarks.speedup.trial import Machine, Outcome, Reader, Trainee, Trial
 
 
 def outcome_with(loss: float, tokens: int = 1) -> Outcome:
@@ -67,6 +69,24 @@ def test_four_sites__the_page_shows_the_stored_runs() -> None:
     assert "\n".join(compare.table(runs)) + "\n\n" in page
     _, with_overlap, without_overlap = compare.equal_tokens_table(runs)
     assert f"{without_overlap}\n{with_overlap}\n" in page
+
+
+def test_four_sites__train_the_pretraining_recipe(tmp_path, monkeypatch) -> None:
+    tokens = np.random.default_rng(0).integers(train.VOCABULARY, size=200_000, dtype=np.int16)
+    monkeypatch.setattr("benchmarks.speedup.pretraining_task._tokens", lambda *_: tokens)
+    task = RECIPES[PRETRAINING.recipe].task(tmp_path)
+    compare.write_rows(task, tmp_path)
+    ours = train.Training(train.Site("atoll", 0, seed=1, folder=str(tmp_path), number=2))
+    recipe = {name: getattr(PRETRAINING, name) for name in ("steps", "lr", "decay_factor")}
+    trial = Trial(machines=(Machine(),) * train.SITES, seed=1, **recipe)
+    theirs = Trainee(trial, task)
+    reader = Reader(trial, task, 2)
+    for progress in (0.0, 0.02, 0.5):
+        ours.backward()
+        ours.update(progress)
+        theirs.train(progress, reader.draw(task.rows // train.SITES))
+    assert ours.site.steps == trial.steps
+    torch.testing.assert_close(ours.model.state_dict(), theirs.model.state_dict(), rtol=0, atol=0)
 
 
 def test_again__repeats_atolls_trials_once_each__and_no_baseline(stored: Results, tmp_path, monkeypatch) -> None:

@@ -100,7 +100,7 @@ def test_benchmarks__the_index_lists_every_command__and_pages_show_no_others() -
     commands = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__main__")
         for path in (ROOT / "benchmarks").rglob("*.py")
-        if "out" not in path.relative_to(ROOT).parts
+        if {"out", "scripts"}.isdisjoint(path.relative_to(ROOT).parts)
         and (path.stem == "__main__" or '__name__ == "__main__"' in path.read_text())
     } - {"benchmarks.faults.peers.train", "benchmarks.speed.delay_site"}  # other benchmarks start these
     assert set(re.findall(r"\| `(benchmarks[\w.]+)`", (ROOT / "benchmarks/README.md").read_text())) == commands

@@ -31,6 +31,7 @@ from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.faults.peers import processes, torchft_setup
 from benchmarks.faults.peers.train import ROWS_FILE, Site
 from benchmarks.speedup.results import PRETRAINING, RESULTS, spread, stored_trials, task_of
+from benchmarks.speedup.tasks import Task
 
 STEP_S = 0.1
 SYSTEMS = {
@@ -74,12 +75,17 @@ class Run(NamedTuple):
         return self.curve[-1][1]
 
 
-def measure(site: Site, folder: Path) -> Run:
-    """Train, and then evaluate. Only runs with links and faults get a whole curve."""
-    torchft_setup.install()
-    task = task_of(PRETRAINING.recipe, OUT)
+def write_rows(task: Task, folder: Path) -> None:
     inputs, targets = task.batch(np.array(task.row_ids(None)))
     np.save(folder / ROWS_FILE, torch.cat([inputs, targets[:, -1:]], dim=1).short().numpy())
+
+
+def measure(site: Site, folder: Path) -> Run:
+    """Train, and then evaluate. Only runs with links and faults get a whole curve."""
+    if site.system != "atoll":
+        torchft_setup.install()
+    task = task_of(PRETRAINING.recipe, OUT)
+    write_rows(task, folder)
     processes.run(site._replace(folder=str(folder)))
     result = torch.load(folder / "result0.pt")
     model = task.build(0)

@@ -181,6 +181,8 @@ def train_with_diloco(training: Training) -> None:
 LOOPS = {"atoll": train_with_atoll, "diloco": train_with_diloco, "synchronous": train_synchronously}
 
 if __name__ == "__main__":
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # Moments of rare tokens decay into denormals, which are slow.
     own = Site(*json.loads(sys.argv[1]))
     LOOPS[own.system](Training(own))
     os._exit(0)  # The threads of torch.distributed and torchft may wait for sites that are gone.
