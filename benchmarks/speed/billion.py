@@ -27,7 +27,7 @@ from atoll.syncer.workers import supervisor
 from benchmarks.common import circumstances, print_table, write
 from benchmarks.speed import billion_site
 from benchmarks.speed.processes import kill, merges_of, records_of
-from benchmarks.speed.rehearsal.costs import frozen_costs
+from benchmarks.speed.rehearsal.costs import calibrated_costs
 from benchmarks.speed.rehearsal.real_run import Prediction, Usage, rows
 
 SAMPLE_EVERY_S = 2
@@ -123,7 +123,7 @@ def main() -> None:
         folder.mkdir(exist_ok=True)
         with contextlib.closing(Drill(folder)) as drill:
             train(drill, args.sites, args.width, args.step_s, syncer_options)
-        prediction = Prediction(drill.run, frozen_costs())
+        prediction = Prediction(drill.run, calibrated_costs())
         table = print_table(rows(drill.usage, prediction))
         print(f"\nTogether, they took up to {drill.usage.total_bytes / 1e9:.1f} GB.")
         figures = {"waits_s": drill.waits_s, "processes": table, "total_bytes": drill.usage.total_bytes}

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from subprocess import DEVNULL
 from typing import NamedTuple
 
 import psutil
@@ -67,7 +68,9 @@ def measure(bits: int, values: int, duration_s: float) -> Measured:
         sites = []
         for number in range(SITES):
             environ = os.environ | {"ATOLL_JOIN": syncer.ticket, "ATOLL_NAME": f"site{number}"}
-            sites.append(psutil.Popen([sys.executable, STAND_IN, str(values), str(step_s)], env=environ))
+            sites.append(
+                psutil.Popen([sys.executable, STAND_IN, str(values), str(step_s)], env=environ, stderr=DEVNULL)
+            )
             stack.callback(kill, sites[-1])
 
         def sample_after(merges: int) -> tuple[int, Counter[str], Counter[str]]:
