@@ -323,6 +323,9 @@ class Flow:
         self._recent_ns = decay * self._recent_ns + busy_ns
         self._free_ns = max(self._free_ns, crossed_ns)
         self._answered_ns = now_ns
+        if now_ns - begun_ns >= CORE_WAIT_NS:  # Such a transfer may be stopped as late, and never reach `on_transfer`.
+            self._is_doubtful = False
+            self._trusted_bytes_per_s = self.bytes_per_s
         self._add_to_measurement(size_bytes, busy_ns, span_ns, now_ns)
 
     def _add_to_measurement(self, size_bytes: int, busy_ns: float, span_ns: int, now_ns: int) -> None:
