@@ -81,12 +81,10 @@ FAR = Condition(
     link_ns=33 * S,  # 4.1 GB at 1 Gbit/s
     link_jitter=0.3,
     site_network_ns=5 * S,  # 16 GB at 25 Gbit/s
-    merge_ns=22_500 * MS,  # on 192 cores
+    merge_ns=22_500 * MS,  # on 96 cores
     bits=4,
 )
-FAR_FAST = FAR._replace(link_ns=24_600 * MS)
-"""With links of 2 Gbit/s or more, the syncer's cores limit the transfers."""
-CONDITIONS = {"near": NEAR, "far": FAR, "far-fast": FAR_FAST}
+CONDITIONS = {"near": NEAR, "far": FAR}
 
 
 def mean_delay(tape: Sequence[Record]) -> Delay:

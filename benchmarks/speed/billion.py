@@ -1,10 +1,10 @@
-"""Does a model of 807M parameters run with default options, within the memory that the syncer's check asks for?
+"""Does a real run need the memory and the CPU time that the rehearsal predicts for it?
 
-    python -m benchmarks.speed.billion
-    python -m benchmarks.speed.billion --width 256 --step-s 0.2 --set shards=2
+    python -m benchmarks.speed.billion   # 807M parameters; about 15 minutes, 20 GB of memory and 25 GB of disk
+    python -m benchmarks.speed.billion --sites 4 --width 768 --set shards=2 --set bits=4 --set checkpoint-minutes=1
 
-One site trains until the first timed checkpoint. Then a worker is killed, and once merging has resumed, the run is
-stopped. Its model must equal the site's weights. This takes about 15 minutes, 20 GB of memory and 25 GB of disk.
+Stand-in sites train until the first timed checkpoint. Then a worker is killed, and once merging has resumed, the run is
+stopped. Its model must equal the sites' weights.
 Unknown options go to `atoll syncer`.
 """
 

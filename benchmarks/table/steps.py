@@ -114,7 +114,7 @@ def jax() -> Iterator[Row]:
 
 
 def ranks() -> Iterator[Row]:
-    for size, title, windows in (("small", "0.8M", Windows(24, 6)), ("large", "11M", Windows(6, 4))):
+    for size, title, windows in (("small", "0.9M", Windows(24, 6)), ("large", "11M", Windows(6, 4))):
         command = *TORCHRUN, "--nproc-per-node", COPIES, *script("torch_loop", size)
         yield from program_rows(f"FSDP2 on two ranks, {title}", command, windows, ranks=COPIES)
 

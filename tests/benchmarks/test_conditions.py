@@ -8,7 +8,7 @@ import pytest
 
 from atoll.protocol.config import INTERVAL
 from atoll.storage.tape.records import Record
-from benchmarks.conditions import FAR, FAR_FAST, NEAR, Condition, mean_delay, missed_share
+from benchmarks.conditions import FAR, NEAR, Condition, mean_delay, missed_share
 from benchmarks.speed.rehearsal.costs import calibrated_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.load import Job
@@ -19,7 +19,7 @@ REAL_STAGES = {
     1: {"copy_out": 1.0, "upload": 0.0, "merge": 0.4, "download": 0.0, "copy_in": 1.0},
 }
 """From `python -m benchmarks.speed.delay`, by the steps that a program runs ahead of its GPU."""
-ADVISED_8B = Job("8B", 2, sites=8, machines=1, cores=192, memory_gb=256, bits=4, link_gbit_per_s=1)
+FEWEST_CORES_8B = Job("8B", 2, sites=8, machines=1, cores=96, memory_gb=256, bits=4, link_gbit_per_s=1)
 
 
 def tape_of(condition: Condition, sites: int, fragments: int) -> list[Record]:
@@ -52,12 +52,11 @@ def test_far__charges_the_link_in_both_directions__as_for_a_fragment_of_8b(fragm
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("condition", "link_gbit_per_s"), [(FAR, 1), (FAR_FAST, 2)], ids=["far", "far-fast"])
-def test_far__is_the_rehearsal_of_8b_on_eight_sites(condition: Condition, link_gbit_per_s: float) -> None:
-    fleet = Fleet(ADVISED_8B._replace(link_gbit_per_s=link_gbit_per_s), calibrated_costs())
+def test_far__is_the_rehearsal_of_8b_on_eight_sites() -> None:
+    fleet = Fleet(FEWEST_CORES_8B, calibrated_costs())
     bands_ns = len(fleet.layout.fragments) * fleet.bands_ns(band_rows=4096)
     rehearsed = fleet.condition._replace(merge_ns=fleet.condition.merge_ns + bands_ns)
-    assert tuple(condition) == pytest.approx(tuple(rehearsed), rel=0.05)
+    assert tuple(FAR) == pytest.approx(tuple(rehearsed), rel=0.05)
 
 
 @pytest.mark.parametrize(("condition", "fragments"), [(NEAR, 12), (FAR, 12)], ids=["near", "far"])
@@ -65,7 +64,7 @@ def test_healthy_links__miss_few_slots(condition: Condition, fragments: int) -> 
     assert missed_share(tape_of(condition, sites=2, fragments=fragments)) <= 0.01
 
 
-FAR_MISS = pytest.mark.xfail(strict=True, raises=AssertionError, reason="the delay is 5.6 (benchmarks/trials.md)")
+FAR_MISS = pytest.mark.xfail(strict=True, raises=AssertionError, reason="the delay is 5.6 (design-decisions.md)")
 
 
 @pytest.mark.parametrize(

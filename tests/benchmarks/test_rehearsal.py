@@ -86,7 +86,7 @@ def test_8b__is_quantized_if_coding_is_faster_than_its_link(shards: int, gbit_pe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("job", [Job("8B", 2, 8, 1, 128, 256), Job("70B", 10, 8, 4, 128, 512)], ids=str)
+@pytest.mark.parametrize("job", [Job("8B", 2, 8, 1, 128, 256), Job("70B", 10, 8, 4, 96, 512)], ids=str)
 def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) -> None:
     fleet = Fleet(job, frozen_costs())
     fleet.settle()
@@ -96,9 +96,9 @@ def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("job", "width"), [(Job("1B", 2, 8, 1, 32, 64), 2048), (Job("8B", 2, 8, 1, 192, 256), 4096)])
-def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> None:
-    fleet = Fleet(job._replace(bits=4), calibrated_costs())
+@pytest.mark.parametrize(("job", "width"), [(Job("1B", 2, 8, 1, 16, 64), 2048), (Job("8B", 2, 8, 1, 128, 256), 4096)])
+def test_steps_of_two_seconds__allow_whole_matrices__also_on_slower_cores(job: Job, width: int) -> None:
+    fleet = Fleet(job._replace(bits=4), calibrated_costs().scaled(1.25))
     fleet.settle()
     assert (fleet.traffic.stretch, fleet.traffic.band_rows) == (1, width)
     assert fleet.memory_bytes() < job.memory_gb * 1e9
@@ -108,11 +108,11 @@ def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> Non
 @pytest.mark.parametrize(
     ("job", "costs"),
     [
-        (Job("70B", 10, 8, 4, 128, 512), frozen_costs),
+        (Job("70B", 10, 8, 4, 96, 512), frozen_costs),
         (Job("8B", 2, 8, 1, 128, 256), frozen_costs),
-        (Job("1B", 2, 8, 1, 32, 64, bits=4), calibrated_costs),
-        (Job("8B", 2, 8, 1, 192, 256, bits=4), calibrated_costs),
-        (Job("8B", 2, 8, 1, 192, 256, bits=4, link_gbit_per_s=1), calibrated_costs),
+        (Job("1B", 2, 8, 1, 16, 64, bits=4), calibrated_costs),
+        (Job("8B", 2, 8, 1, 128, 256, bits=4), calibrated_costs),
+        (Job("8B", 2, 8, 1, 128, 256, bits=4, link_gbit_per_s=1), calibrated_costs),
     ],
 )
 def test_eight_sites__take_part_every_24_steps(job: Job, costs: Callable[[], Costs]) -> None:

@@ -1,7 +1,7 @@
 """Which syncer does a large job need? Real shapes go through the real layout, placement, routes and state machines.
 
     python -m benchmarks.speed.rehearsal
-    python -m benchmarks.speed.rehearsal --job 8B 2 8 1 192 256 --bits 4 --link 1
+    python -m benchmarks.speed.rehearsal --job 8B 2 8 1 128 256 --bits 4 --link 1
 
 Everything follows in virtual time from the CPU costs in costs.json, so it is a prediction: no cluster has run it. It
 assumes that those costs stay the same on many cores.
@@ -24,14 +24,15 @@ from benchmarks.speed.rehearsal.load import Job, default_layout
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
 JOBS = (
-    Job("1B", 2, sites=2, machines=1, cores=16, memory_gb=32),
-    Job("1B", 2, sites=8, machines=1, cores=32, memory_gb=64),
-    Job("8B", 2, sites=2, machines=1, cores=64, memory_gb=256),
-    Job("8B", 2, sites=2, machines=1, cores=128, memory_gb=256),
-    Job("8B", 2, sites=8, machines=1, cores=192, memory_gb=256),
+    Job("1B", 2, sites=2, machines=1, cores=8, memory_gb=32),
+    Job("1B", 2, sites=8, machines=1, cores=16, memory_gb=64),
+    Job("8B", 2, sites=2, machines=1, cores=96, memory_gb=256),
+    Job("8B", 2, sites=8, machines=1, cores=64, memory_gb=256),
+    Job("8B", 2, sites=8, machines=1, cores=96, memory_gb=256),
     Job("8B", 1.2, sites=3, machines=1, cores=128, memory_gb=256),
+    Job("8B", 1.2, sites=3, machines=1, cores=192, memory_gb=256),
     Job("70B", 10, sites=2, machines=4, cores=64, memory_gb=512),
-    Job("70B", 10, sites=8, machines=4, cores=128, memory_gb=512),
+    Job("70B", 10, sites=8, machines=4, cores=64, memory_gb=512),
 )
 SITE_MODELS = ("8B", "30B", "70B")
 RANKS = 512

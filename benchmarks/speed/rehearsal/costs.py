@@ -46,7 +46,7 @@ from benchmarks.speed.rehearsal import stand_ins
 
 FILE = Path(__file__).with_name("costs.json")
 REAL_RUN_FACTOR = 1.5
-"""The syncer's CPU time in `benchmarks.speed.billion`, divided by what the frozen costs predict."""
+"""A real run is this much slower than its separately measured parts. `benchmarks.speed.billion` checks that."""
 REPEATS = 3
 WIDTH = 2048
 RELAYED_FRAMES = 2048
@@ -115,7 +115,7 @@ def frozen_costs() -> Costs:
 
 
 def calibrated_costs() -> Costs:
-    """Return the costs in a real run on busy cores. `work_ns` was measured on such cores, so it stays."""
+    """Return the costs in a real run. The factor leaves out `work_ns`, which is nearly all BLAS."""
     costs = frozen_costs()
     return replace(costs.scaled(REAL_RUN_FACTOR), work_ns=costs.work_ns)
 
