@@ -8,6 +8,7 @@ import shutil
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from copy import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -24,12 +25,15 @@ from atoll.control.stored_run import StoredRun
 from atoll.errors import RunError
 from atoll.monitor.display.page_data import page_data
 from atoll.monitor.view.reader import fold_run
+from atoll.protocol.data_messages import ROWS_MAX, Piece
 from atoll.storage.checkpoints import fork
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import copy_checkpoint
+from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory.terms import newest_number, take_term
+from atoll.storage.tape.data_state import CatalogEntry, DataState, StoredPosition
 from atoll.storage.tape.files import load_past
-from atoll.storage.tape.records import TAPE_SCHEMA, RunState
+from atoll.storage.tape.records import TAPE_SCHEMA, ReopenedLine, RunState
 from atoll.syncer.persistence.takeover import TermWatch
 from atoll.tensors.layout import TensorSpec
 from tests.support import fake_run
@@ -87,6 +91,20 @@ def copies_at_each_write(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Itera
         for name in ("write", "link", "replace", "unlink"):
             patch.setattr(os, name, before(getattr(os, name)))
         yield copies
+
+
+def test_rollback__forgets_the_windows_of_a_stream_after_its_checkpoint(run: Path, monkeypatch) -> None:
+    """Otherwise the sites would be refused once the owner has removed the data that caused a spike."""
+    windows = tuple((first_batch, (("tokens", b"12345678"),)) for first_batch in (16, 96, 128))
+    stream = CatalogEntry(1, bytes(8), rows=ROWS_MAX, windows=windows)
+    snapshot = load_past(run / "tape", 1).snapshot
+    state = replace(snapshot.run_state(), data=DataState(catalog=(stream,)))
+    monkeypatch.setattr(snapshot, "run_state", lambda: state)
+    position = StoredPosition(1, free=(Piece(1, 0, 0, 100, ROWS_MAX),))
+    target = replace(checkpoints_of(run)[0], data=DataState((position,)))
+    lines = Reopening(snapshot, target, StoredRun(run).config(), term=9, now_ns=0).roll_back()
+    [reopened] = (line for line in lines if isinstance(line, ReopenedLine))
+    assert reopened.data.catalog == (stream._replace(windows=windows[:2]),)
 
 
 def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: Path, capsys) -> None:

@@ -167,7 +167,13 @@ class Reopening:
     def _catalog(self) -> tuple[CatalogEntry, ...]:
         """Return the run's sources. A checkpoint of Atoll 0.10 has its own entries for data sets."""
         entries = (*self._state.data.catalog, *self._target.data.catalog)
-        return tuple({entry.number: entry for entry in entries}.values())
+        return tuple({entry.number: self._without_undone_windows(entry) for entry in entries}.values())
+
+    def _without_undone_windows(self, source: CatalogEntry) -> CatalogEntry:
+        """Let the batches after the checkpoint change, because the owner may remove those that caused a spike."""
+        free = [piece for stored in self._target.data.positions for piece in stored.free]
+        unread = min((piece.unread_rows.start for piece in free if piece.source == source.number), default=0)
+        return source._replace(windows=tuple((first, hashes) for first, hashes in source.windows if first < unread))
 
     def _republished(self, saved: FragmentVersion, newest: FragmentVersion) -> FragmentVersion:
         """Return saved values as the version that follows `newest`."""
