@@ -183,14 +183,15 @@ def test_tiny_or_few_transfers_on_busy_cores__never_lower_the_rate(first: list, 
     assert flow.bytes_per_s == pytest.approx(bytes_per_s)
 
 
-def test_a_long_transfer_that_never_ends__still_corrects_the_assumed_rate() -> None:
+@pytest.mark.parametrize("first_ns", [50_000_000, 1_000_000], ids=["always slow", "quick at first"])
+def test_a_long_transfer_that_never_ends__still_corrects_the_assumed_rate(first_ns: int) -> None:
     """An upload that is too large for its link is stopped as late, again and again."""
     flow = Flow()
     flow.is_starved = True
     piece_bytes = 100_000
-    flow.on_answer(piece_bytes, begun_ns=0, now_ns=50_000_000)
-    flow.on_transfer(piece_bytes, begun_ns=0, now_ns=50_000_000)
+    flow.on_answer(piece_bytes, begun_ns=0, now_ns=first_ns)
+    flow.on_transfer(piece_bytes, begun_ns=0, now_ns=first_ns)
     assert flow.bytes_per_s > 100e6, "one short transfer may have waited for a core"
-    for piece in range(1, 21):
+    for piece in range(1, 401):
         flow.on_answer(piece_bytes, begun_ns=10**9, now_ns=10**9 + piece * 50_000_000)
     assert flow.bytes_per_s == pytest.approx(2e6)

@@ -297,8 +297,6 @@ class Flow:
     def on_transfer(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
         """Record a whole transfer, from its first request to its last answer."""
         self._transfers.append((now_ns, size_bytes / max(1, now_ns - begun_ns) * SECOND_NS))
-        while self._transfers[0][0] < now_ns - TRANSFERS_KEPT_NS:
-            self._transfers.popleft()
         is_large = size_bytes >= TINY_BYTES
         if is_large:
             self._large_transfers += 1
@@ -323,6 +321,8 @@ class Flow:
         self._recent_ns = decay * self._recent_ns + busy_ns
         self._free_ns = max(self._free_ns, crossed_ns)
         self._answered_ns = now_ns
+        while self._transfers and self._transfers[0][0] < now_ns - TRANSFERS_KEPT_NS:
+            self._transfers.popleft()
         if now_ns - begun_ns >= CORE_WAIT_NS:  # Such a transfer may be stopped as late, and never reach `on_transfer`.
             self._is_doubtful = False
             self._trusted_bytes_per_s = self.bytes_per_s
