@@ -67,5 +67,7 @@ def test_an_error__does_not_end_a_sites_ticket(tmp_path) -> None:
     known = replace(BERLIN, expires_s=1.9e9)
     with failing("sites"):
         assert site_tickets.read_site_ticket(tmp_path, "berlin", 0, known) == known
-        with pytest.raises(OSError, match="Input/output"):
-            site_tickets.read_site_tickets(tmp_path, 0, {"berlin": known})
+        assert site_tickets.read_site_tickets(tmp_path, 0, {"berlin": known}) == (known,)
+    unlistable = patch("os.scandir", side_effect=OSError(errno.EIO, os.strerror(errno.EIO)))
+    with unlistable, pytest.raises(OSError, match="Input/output"):
+        site_tickets.read_site_tickets(tmp_path, 0, {"berlin": known})

@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
+from stat import S_ISREG
 from typing import Any, BinaryIO, Literal, NamedTuple
 
 from atoll.common.files import bucket_client
@@ -402,15 +403,12 @@ def is_unreachable(error: BaseException) -> bool:
     return error.__cause__ is not None and is_unreachable(error.__cause__)
 
 
-def is_present(path: Location) -> bool:
-    """Like `path.exists()`, but raise OSError if the store cannot tell. Python's own method would return False."""
-    if isinstance(path, BucketPath):
-        return path.exists()
+def has_file(path: Location) -> bool:
+    """Like `path.is_file()`, but raise OSError if the store cannot tell. Python's own method would return False."""
     try:
-        path.stat()
+        return path.is_file() if isinstance(path, BucketPath) else S_ISREG(path.stat().st_mode)
     except FileNotFoundError, NotADirectoryError:
         return False
-    return True
 
 
 def poll_s(path: Location, usual_s: float) -> float:

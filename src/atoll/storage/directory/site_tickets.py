@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from atoll.common.files.atomic_files import sync_directory, write_atomic
-from atoll.common.files.bucket import BucketPath, Location, is_present
+from atoll.common.files.bucket import Location, has_file
 from atoll.common.limits import SITE_PATTERN, Word
 from atoll.protocol.sites import OWNER
 from atoll.protocol.validation import WireError, check
@@ -85,7 +85,7 @@ def mark_revoked(run_dir: Location, digest: str) -> None:
 
 def is_revoked(run_dir: Location, digest: str) -> bool:
     """Return whether the owner has revoked its token with this digest. Raises OSError."""
-    return _is_file(run_dir / SITES_FOLDER / f"{digest}.revoked")
+    return has_file(run_dir / SITES_FOLDER / f"{digest}.revoked")
 
 
 def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
@@ -110,7 +110,7 @@ def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTick
     damaged = SiteTicket(site, digest="", read_only=True, expires_s=0.0, state=TicketState.DAMAGED)
     path = run_dir / SITES_FOLDER / f"{site}.json"
     try:
-        if not re.fullmatch(SITE_PATTERN, site) or not _is_file(path):
+        if not re.fullmatch(SITE_PATTERN, site) or not has_file(path):
             return None
         with path.open("rb") as file:
             ticket = msgspec.json.decode(file.read(FILE_BYTES_MAX).decode(), type=SiteTicket)
@@ -127,15 +127,12 @@ def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTick
     return ticket.at(now_s)
 
 
-def _is_file(path: Location) -> bool:
-    """Raise OSError if the store cannot tell. For a bucket, `is_file` does that by itself."""
-    return (isinstance(path, BucketPath) or is_present(path)) and path.is_file()
-
-
 def read_site_tickets(run_dir: Location, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
     """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
-    folder = run_dir / SITES_FOLDER
-    names = [path.name for path in folder.iterdir()] if is_present(folder) else []
+    try:
+        names = [path.name for path in (run_dir / SITES_FOLDER).iterdir()]
+    except FileNotFoundError, NotADirectoryError:
+        names = []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
     tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
     if isinstance(run_dir, Path):

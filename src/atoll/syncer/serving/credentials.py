@@ -22,7 +22,7 @@ from typing import NamedTuple
 import psutil
 
 from atoll.common.files.atomic_files import write_atomic
-from atoll.common.files.bucket import Location, is_present, local_folder
+from atoll.common.files.bucket import Location, has_file, local_folder
 from atoll.errors import ConfigError, JoinError
 from atoll.protocol.channel import addresses_in, format_address, load_token, parse_address, parse_url
 from atoll.protocol.ticket import OVER, TICKET_FILE, Ticket, is_over, ticket_in
@@ -84,7 +84,7 @@ def credentials_of(run_dir: Location, *, create: bool = True) -> Credentials:
         return own
     if own.tls:
         raise ConfigError(f"{CREDENTIALS}={os.environ[CREDENTIALS]!r} has no token; add one, or unset that variable")
-    if is_present(run_dir / KEY_FILE) and not (create and is_over(run_dir)):
+    if has_file(run_dir / KEY_FILE) and not (create and is_over(run_dir)):
         access = ticket_in(run_dir).access
         tls = Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes())
         return Credentials(access.token or new_token(), tls)
@@ -95,7 +95,7 @@ def credentials_of(run_dir: Location, *, create: bool = True) -> Credentials:
 
 def _replacement_token(run_dir: Location) -> str:
     """Return the token in the run's ticket, or a new one if that has none that is valid."""
-    if is_over(run_dir) or not is_present(run_dir / TICKET_FILE):
+    if is_over(run_dir) or not has_file(run_dir / TICKET_FILE):
         return new_token()
     token = ticket_in(run_dir).token
     return new_token() if is_revoked(run_dir, digest_of(token)) else token
