@@ -1,5 +1,6 @@
 """Times `atoll export` of a Llama, and measures the memory that the kernel could not take back from it."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -42,6 +43,7 @@ class Cost(NamedTuple):
 
 
 def _cost_of(command: Command) -> Cost:
+    os.sync()  # The command must not pay for earlier writes.
     peak_kib = 0
     began_s = time.perf_counter()
     with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as process:
@@ -88,8 +90,9 @@ def _rows(title: str, width: int, folder: Path) -> Iterator[Row]:
     like = _cost_of((*export, folder / "like", "--like", folder / "template", "--shard-size", f"{FILE_MB}MB"))
     resave = _cost_of((sys.executable, "-c", LOAD_AND_SAVE, folder / "like", folder / "copy"))
     yield Row(f"`atoll export --like`, {title}", "s", like.duration_s, "loading and saving", resave.duration_s)
+    file_mb = max(path.stat().st_size for path in (folder / "like").glob("*.safetensors")) / 1e6
     imports = _cost_of((sys.executable, "-c", "from transformers import LlamaForCausalLM"))
-    yield Row(f"Its memory beyond the imports, {title}", "MB", like.memory_mb - imports.memory_mb, "one file", FILE_MB)
+    yield Row(f"Its memory beyond the imports, {title}", "MB", like.memory_mb - imports.memory_mb, "one file", file_mb)
 
 
 def exports() -> Iterator[Row]:

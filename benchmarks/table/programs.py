@@ -43,11 +43,15 @@ class Program:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for process in self._processes:
-            kill(process)
-        for end in (self._listener, *self._scripts):
-            end.close()
+        self.kill()
+        self._listener.close()
         self._scratch.cleanup()
+
+    def kill(self) -> None:
+        while self._processes:
+            kill(self._processes.pop())
+        while self._scripts:
+            self._scripts.pop().close()
 
     def start(self, *commands: Command) -> float:
         """Start these commands, and return the seconds until all scripts have trained a step."""

@@ -12,7 +12,7 @@ class Row(NamedTuple):
     peer_name: str
     peer: float
     interval: tuple[float, float] | None = None
-    """The 95% interval of the ratio, if it was measured in pairs."""
+    """The interval of the median ratio (`median_interval`), if it was measured in pairs."""
 
     @property
     def excess_percent(self) -> float:

@@ -20,8 +20,8 @@ from benchmarks.table.rows import Row
 from benchmarks.table.scripts import loaders
 
 COPIES = 2
-SETTLE_S = 0.1
-"""Pause after a window, so that its last merge does not slow the other program."""
+SETTLE_S = 0.2
+"""Pause after a window, in which its last merge ends. The window is charged for that CPU time."""
 EXAMPLE = ROOT / "examples/pretraining"
 TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"
 
@@ -46,12 +46,17 @@ def time_steps(job: str, program: Program, bare: Program, windows: Windows) -> R
         step_s = bare.window(windows.steps)
         return step_s - (program.cpu_s() - before_s) / COPIES / windows.steps
 
+    def own_window() -> float:
+        step_s = program.window(windows.steps)
+        before_s = program.cpu_s()
+        time.sleep(SETTLE_S)
+        return step_s + (program.cpu_s() - before_s) / COPIES / windows.steps
+
     bare_s = []
     ratios = []
     for _ in range(1 + windows.pairs):  # The first pair warms up.
         bare_s.append(bare_window())
-        ratios.append(program.window(windows.steps) / bare_s[-1])
-        time.sleep(SETTLE_S)
+        ratios.append(own_window() / bare_s[-1])
     ratio, low, high = median_interval(ratios[1:])
     bare_ms = 1e3 * statistics.median(bare_s[1:])
     return Row(job, "ms", ratio * bare_ms, "the bare program", bare_ms, (low, high))
@@ -72,6 +77,8 @@ def program_rows(
     with Program(COPIES, environ) as bare, Program(COPIES, environ) as joined:
         for program in (bare, joined) if prepare else ():
             subprocess.run(list(map(str, prepare)), cwd=program.folder, check=True, stdout=subprocess.DEVNULL)
+        bare.start(*[command] * learners)
+        bare.kill()  # This start has only filled the caches.
         bare_s = bare.start(*[command] * learners)
         joined_s = joined.start(under_atoll(command, learners))
         yield Row(f"First step: {title}", "s", joined_s, "the bare program", bare_s)
@@ -97,14 +104,15 @@ def _torchft_row(size: str, title: str, windows: Windows) -> Row:
 
 
 def pytorch() -> Iterator[Row]:
-    for size, values, windows in (("small", "0.9M", Windows(24, 20)), ("large", "11M", Windows(12, 4))):
+    for size, values, windows in (("small", "0.9M", Windows(24, 16)), ("large", "11M", Windows(12, 4))):
         title = f"PyTorch, {values}"
         rows = list(program_rows(title, (sys.executable, *script("torch_loop", size)), windows, kills=True))
         yield from rows
         _, ours, _ = rows
         theirs = _torchft_row(size, title, windows)
         yield theirs
-        yield Row(f"Overhead: {title}", "%", ours.excess_percent, "torchft's DiLoCo", theirs.excess_percent)
+        job = f"Time that a step loses: {title}"
+        yield Row(job, "%", ours.excess_percent, "torchft's DiLoCo", theirs.excess_percent)
 
 
 def jax() -> Iterator[Row]:
@@ -142,4 +150,4 @@ def batches() -> Iterator[Row]:
         joined.start(under_atoll(command, COPIES))
         for kind, rows in loaders.CASES:
             job = f"{loaders.STEP_ROWS:,} rows of {kind}, in batches of {rows}"
-            yield time_steps(job, joined, bare, Windows(loaders.WINDOW_STEPS, loaders.WINDOWS - 1))
+            yield time_steps(job, joined, bare, Windows(loaders.WINDOW_STEPS[kind], loaders.WINDOWS - 1))

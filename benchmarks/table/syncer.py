@@ -27,6 +27,7 @@ from benchmarks.speed.rehearsal import stand_ins
 from benchmarks.table.rows import Row
 
 OLD_COMMIT = "7f5c33ad"
+"""Version 0.11."""
 OLD_PACKAGE = ROOT / "build" / OLD_COMMIT
 KEEP_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRESHOLD_": str(256 * MIB)}
 """Like `tune_allocator`, whose module differs between the versions."""
@@ -52,7 +53,7 @@ def codec() -> Iterator[Row]:
         runs = [[_codec_ns(package, values) for package in (ROOT / "src", OLD_PACKAGE)] for _ in range(3)]
         ours, old = np.median(runs, axis=0)
         for job, ours_ns, old_ns in zip(("Encode", "Decode and check"), ours, old, strict=True):
-            yield Row(f"{job} a value in four bits, of {title}", "ns", ours_ns, f"commit {OLD_COMMIT}", old_ns)
+            yield Row(f"{job} a value in four bits, of {title}", "ns", ours_ns, "Atoll 0.11", old_ns)
 
 
 def _tls_ns_per_byte() -> float:

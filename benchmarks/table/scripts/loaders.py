@@ -12,11 +12,12 @@ import numpy as np
 from benchmarks.table.scripts.gate import IS_LEARNER, Gate
 from benchmarks.table.scripts.text import ROWS
 
-CASES = list(itertools.product(("a data set", "a WebDataset", "any other stream"), (8, 256)))
+WINDOW_STEPS = {"a data set": 200, "a WebDataset": 24, "any other stream": 200}
+"""Each window must span several leases, because a stream skips the others' batches between two of them."""
+CASES = list(itertools.product(WINDOW_STEPS, (8, 256)))
 """The kind of loader, and the rows of its batches."""
 STEP_ROWS = 1024
-WINDOW_STEPS = 8
-WINDOWS = 7
+WINDOWS = 5
 FILES = 40
 FILE_ROWS = 1000
 
@@ -73,7 +74,7 @@ def main() -> None:
     for kind, rows in CASES:
         loader = loader_of(kind, rows)
         batches = endless(loader) if learner is None else iter(learner.batches(loader, verify=False))
-        for _ in range(WINDOWS * WINDOW_STEPS):
+        for _ in range(WINDOWS * WINDOW_STEPS[kind]):
             for _ in range(STEP_ROWS // rows):
                 next(batches)
             model(torch.ones(1)).backward()
