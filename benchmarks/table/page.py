@@ -15,7 +15,7 @@ def with_tables(page: str, tables: Mapping[str, Sequence[Cells]], machine: Cells
     page = _replace_once(page, r"^()These figures are from commit .*", ORIGIN.format(**machine, minutes=minutes))
     for heading, rows in tables.items():
         lines = [_line(list(rows[0])), "|---" * len(rows[0]) + "|\n", *(_line(list(row.values())) for row in rows)]
-        page = _replace_once(page, rf"(^## {heading}\n(?:[^|].*\n|\n)*?)(?:\|.*\n)+", "".join(lines))
+        page = _replace_once(page, rf"(^## {heading}\n(?:(?!\|).*\n)*)(?:\|.*\n)+", "".join(lines))
     return page
 
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from atoll.testing.ports import free_port
@@ -18,6 +19,7 @@ from benchmarks.faults.peers import torchft_setup
 from benchmarks.table.programs import Command, Program, under_atoll
 from benchmarks.table.rows import Row
 from benchmarks.table.scripts import loaders
+from tests.support.tapes import tape_lines
 
 COPIES = 2
 SETTLE_S = 0.2
@@ -62,6 +64,12 @@ def time_steps(job: str, program: Program, bare: Program, windows: Windows) -> R
     return Row(job, "ms", ratio * bare_ms, "the bare program", bare_ms, (low, high))
 
 
+def _interval_note(run: Path) -> str:
+    """Return a remark if the syncer has lengthened the interval, because fewer merges flatter the row."""
+    stretch = max((line["stretch"] for line in tape_lines(run, "quorumline")), default=1)
+    return f", at up to {stretch} times the interval" if stretch > 1 else ""
+
+
 def program_rows(
     title: str,
     command: Command,
@@ -82,7 +90,8 @@ def program_rows(
         bare_s = bare.start(*[command] * learners)
         joined_s = joined.start(under_atoll(command, learners))
         yield Row(f"First step: {title}", "s", joined_s, "the bare program", bare_s)
-        yield time_steps(f"Step: {title}", joined, bare, windows)
+        row = time_steps(f"Step: {title}", joined, bare, windows)
+        yield row._replace(job=row.job + _interval_note(joined.folder / "run"))
         if kills:
             bare.kill_script()
             bare_s = bare.start(command)

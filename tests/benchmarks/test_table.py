@@ -27,8 +27,9 @@ def text_of(page):
 def test_new_figures__replace_all_old_ones__and_keep_the_text() -> None:
     tables = {heading: [Row(heading, "ms", 1234.5, "the limit", 2.5).cells()] for heading in SECTIONS}
     page = with_tables(PAGE.read_text(), tables, MACHINE, minutes=20)
-    rows = [line for line in page.splitlines() if line.startswith("| ") and not line.startswith("| Job")]
-    assert rows == [f"| {heading} | 1,234 ms | the limit | 2.50 ms | 494 |" for heading in SECTIONS]
+    rows = [line for line in page.splitlines() if line.startswith("|")]
+    header = "| Job | Takes | Compared with | Which takes | Ratio |", "|---|---|---|---|---|"
+    assert rows == [row for name in SECTIONS for row in (*header, f"| {name} | 1,234 ms | the limit | 2.50 ms | 494 |")]
     assert "from commit 0123abcd" in page
     assert text_of(page) == text_of(PAGE.read_text())
 
