@@ -116,13 +116,12 @@ class BranchRun:
     def _start_syncer(self, machine: Machine) -> None:
         port = PORTS[self.branch]
         addresses = ",".join(f"{other.address}:{port}" for other in self._lab.syncer_machines)
-        run_options = "--run", self.url, "--expected-learners", len(SITES)
         network_options = "--listen", f"0.0.0.0:{port}", "--address", addresses
         disk = self._lab.folder / f"syncer-{machine.device}"
         disk.mkdir(exist_ok=True)
         environ = os.environ | {"XDG_STATE_HOME": str(disk)}
         with (disk / f"{self.branch}.log").open("a") as log:
-            command = *ATOLL, "syncer", "--service", *run_options, *network_options
+            command = *ATOLL, "syncer", "--service", "--run", self.url, *network_options
             machine.start(*command, env=environ, stdout=log, stderr=log)
 
     def poll(self, export_every_tokens: float) -> None:
