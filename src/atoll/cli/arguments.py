@@ -65,7 +65,11 @@ class DataclassCommand(click.Command):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if self._settings and SHOW_ALL in ctx.meta:
             with formatter.section("Settings for --set"):
-                formatter.write_dl([_help_row(setting) for setting in self._settings])
+                formatter.write_dl(self.setting_rows())
+
+    def setting_rows(self) -> list[tuple[str, str]]:
+        """Return each setting of `--set` with its help."""
+        return [_help_row(setting) for setting in self._settings]
 
     def _call(self, **values: Any) -> Any:
         words = values.pop("set", ())
