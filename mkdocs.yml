@@ -5,6 +5,7 @@ hooks: [tools/site_files.py]
 nav:  # Pages have no titles here, so that each has only one name: its heading.
   - Start:
       - README.md
+      - guide/tutorial.md
       - guide/how-it-works.md
       - reference/support.md
       - reference/glossary.md
@@ -17,6 +18,7 @@ nav:  # Pages have no titles here, so that each has only one name: its heading.
       - guide/multi-gpu.md
       - guide/integrations.md
   - Operate:
+      - guide/checkpoints.md
       - guide/long-runs.md
       - guide/failures.md
       - guide/monitoring.md
@@ -35,6 +37,7 @@ nav:  # Pages have no titles here, so that each has only one name: its heading.
       - benchmarks/README.md
   - Reference:
       - reference/command-line.md
+      - reference/errors.md
       - reference/api.md
       - reference/recipe.md
       - reference/data.md

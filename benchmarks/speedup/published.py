@@ -42,7 +42,7 @@ def break_even(gap: float, learners: int, falls: float) -> float:
 
 def table() -> Iterator[str]:
     """Yield the lines of the table in Markdown."""
-    yield f"| parameters | {' | '.join(f'gap, M = {m}' for m in LEARNERS)} | ahead at equal time below (M = 4) |"
+    yield f"| parameters | {' | '.join(f'gap, M = {m}' for m in LEARNERS)} | break-even uptime |"
     yield "|---|---|---|---|---|"
     for name, (parameters, gaps) in GAPS.items():
         cells = ["-" if gap is None else f"{100 * gap:+.1f}%" for gap in gaps]

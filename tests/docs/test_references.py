@@ -16,6 +16,7 @@ import atoll.plugin
 from atoll.cli.main import COMMANDS, main
 from atoll.monitor.analysis.finding import Alert
 from tests.support.paths import ROOT
+from tools import command_reference
 
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
 TUNING = (ROOT / "docs/internals/tuning.md").read_text()
@@ -146,9 +147,24 @@ def test_every_public_name_for_integrations__exists_and_is_documented() -> None:
         assert re.search(rf"[.`]{name}\b", page), name
 
 
-def test_reference__lists_every_command() -> None:
-    page = (ROOT / "docs/reference/command-line.md").read_text()
-    assert dict(re.findall(r"^\| \[?`atoll (\w+)`\S* \| (.*) \|$", page, re.MULTILINE)) == COMMANDS
+def test_the_reference_of_commands__is_current() -> None:
+    page = command_reference.PAGE.read_text()
+    assert command_reference.page(page) == page, "run python tools/command_reference.py"
+    assert set(re.findall(r"^## atoll (\w+)", page, re.MULTILINE)) == set(COMMANDS)
+    assert "- `--hang-timeout" in page, "the options of --help-all are there too"
+
+
+def test_the_page_of_errors__quotes_messages_that_exist() -> None:
+    source = "".join(path.read_text() for path in (ROOT / "src/atoll").rglob("*.py"))
+    quotes = re.findall(r"^\| `(.*?)` \|", (ROOT / "docs/reference/errors.md").read_text(), re.MULTILINE)
+    assert len(quotes) > 10
+    assert [quote for quote in quotes if quote not in source] == []
+
+
+def test_the_readme__links_every_page_for_users() -> None:
+    pages = {path.relative_to(ROOT).as_posix() for path in PAGES if path.parent.name in ("guide", "reference")}
+    table = (ROOT / "README.md").read_text().partition("## Pages")[2]
+    assert pages - set(re.findall(r"\]\((.*?)\)", table)) == set()
 
 
 def test_the_guide_to_long_runs__explains_every_kind_of_alert() -> None:

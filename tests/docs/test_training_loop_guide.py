@@ -21,8 +21,8 @@ from tests.support.paths import ROOT
 from tests.support.processes.child import Start
 from tests.support.step_values import SCALAR
 
-PAGES = ("guide/training-loop.md", "reference/special-cases.md", "reference/data.md")
-TEXT = "".join((ROOT / "docs" / page).read_text().partition("## Change the data")[0] for page in PAGES)
+PAGES = ("guide/training-loop.md", "guide/checkpoints.md", "reference/special-cases.md", "reference/data.md")
+TEXT = "".join((ROOT / "docs" / page).read_text() for page in PAGES)
 SNIPPETS = re.findall(r"```python\n(.*?)```", TEXT, flags=re.DOTALL)
 
 

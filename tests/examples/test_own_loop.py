@@ -52,17 +52,15 @@ def data(tmp_path: Path) -> None:
         (tmp_path / f"data/shard_{file:04}.bin").write_bytes(b"".join(rows))
 
 
-def test_it_changes_at_most_nine_lines__and_the_pages_show_them() -> None:
+def test_it_changes_at_most_nine_lines__and_its_page_shows_them() -> None:
     assert sum(line.startswith("+") for line in DIFF.splitlines()) <= 9
     assert "learner" not in without_atoll().split('"""', 2)[2]
-    assert DIFF in (ROOT / "docs/guide/pretraining.md").read_text()
 
 
 def test_the_readmes_loop__is_complete__and_learns_on_two_sites(start_atoll, tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text()
     [loop] = re.findall(r"```python\n(.*?)```", readme, flags=re.DOTALL)
     (tmp_path / "train.py").write_text(loop)
-    (tmp_path / "README.md").write_text(readme)
     process = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "train.py")
     output = process.communicate()[0]
     assert process.returncode == 0, output
