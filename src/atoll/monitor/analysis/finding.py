@@ -110,6 +110,8 @@ class Finding:
     """Whether it explains why the run waits."""
     cause: str = ""
     """The text without its remedy, for progress lines. Only a finding without a brief needs it."""
+    omitted: tuple[Finding, ...] = ()
+    """The findings for which this one stands in a short list."""
 
     @property
     def alert(self) -> Alert:
@@ -131,7 +133,8 @@ def rank_findings(found: Iterable[Finding]) -> list[Finding]:
         omitted = group[LISTED_MAX:]
         if omitted and isinstance(kind, FindingKind) and kind is not FindingKind.EARLIER:
             listed += group[:LISTED_MAX]
-            listed.append(Finding(kind, f"{len(omitted)} more: see the dashboard", omitted[0].severity))
+            text = f"{len(omitted)} more: see the dashboard"
+            listed.append(Finding(kind, text, omitted[0].severity, omitted=tuple(omitted)))
         else:
             listed += group
     return sorted(listed, key=_urgency, reverse=True)

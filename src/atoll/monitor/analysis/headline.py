@@ -129,6 +129,8 @@ def _during_training(view: RunView) -> Headline:
     if missing:
         reasons = "; ".join(_explain_absences(view, missing))
         return Headline(Health.BUSY, f"{active_count} of {active_count + len(missing)} learners take part: {reasons}.")
+    if active_count and _awaits_first_report(view):
+        return Headline(Health.BUSY, "The syncer has restarted, and no learner has reported a step since.")
     if yielded:
         level = Health.GOOD if active_count else Health.BUSY
         return Headline(level, f"{_describe_yielded(yielded, active_count)}.")
@@ -136,6 +138,13 @@ def _during_training(view: RunView) -> Headline:
         return Headline(Health.BUSY, f"Nobody trains: {'; '.join(_explain_absences(view, list(states)))}.")
     verb = "takes" if active_count == 1 else "take"
     return Headline(Health.GOOD, f"{_everyone(active_count)} {verb} part.")
+
+
+def _awaits_first_report(view: RunView) -> bool:
+    """Return whether the learners count as ready only because they were so under the previous syncer."""
+    if view.phase is not ObservedPhase.RUNNING or view.alerts.resumed_ns is None:
+        return False
+    return view.work.last_report_ns is None or view.work.last_report_ns < view.alerts.resumed_ns
 
 
 def _without_syncer(view: RunView) -> Headline:

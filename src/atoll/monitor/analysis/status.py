@@ -9,6 +9,7 @@ from atoll.monitor.analysis.learner_status import LearnerStatus, learner_status
 from atoll.monitor.analysis.recent import newest_rows, window
 from atoll.monitor.analysis.summary import ratio, report_span_s, seconds_between
 from atoll.monitor.view.history import SlotRow
+from atoll.monitor.view.lineage import Lineage
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.storage.directory.terms import StandbyState
@@ -58,7 +59,7 @@ class RunStatus:
     tokens_per_s: float | None
     """Total speed of the ready learners; after the run, the mean speed."""
     loss: float | None
-    """Training loss over the newest tenth of all tokens."""
+    """Training loss over the newest tenth of the tokens, without those that a rollback has undone."""
     evaluated: float | None
     """Newest result of `atoll eval`."""
     evaluated_at: float | None
@@ -116,7 +117,7 @@ def status(view: RunView) -> RunStatus:
         left_s=remaining_s(view),
         tokens=view.work.tokens,
         tokens_per_s=_tokens_per_s(view, learners),
-        loss=view.work.recent_loss.mean,
+        loss=_training_loss(view),
         evaluated=None if evaluated is None else evaluated.loss,
         evaluated_at=None if evaluated is None else evaluated.progress,
         kept=_merged_share(view),
@@ -139,9 +140,11 @@ def status(view: RunView) -> RunStatus:
 
 
 def remaining_s(view: RunView) -> float | None:
-    """Estimate the remaining time from the pace of the newest slots."""
+    """Estimate the remaining time from the pace of the newest slots. Without a learner, the run has no pace."""
+    if view.phase is not ObservedPhase.RUNNING or not view.ready_names():
+        return None
     rows = _rows_at_current_pace(view)
-    if view.phase is not ObservedPhase.RUNNING or not rows or rows[-1].progress <= rows[0].progress:
+    if not rows or rows[-1].progress <= rows[0].progress:
         return None
     recent_progress = rows[-1].progress - rows[0].progress
     recent_s = seconds_between(rows[0].closed_ns, rows[-1].closed_ns)
@@ -157,6 +160,11 @@ def _rows_at_current_pace(view: RunView) -> list[SlotRow]:
         if row.closed_ns > view.alerts.unblocked_ns:
             rows.append(row)
     return rows
+
+
+def _training_loss(view: RunView) -> float | None:
+    has_undone_training = any(first < last for first, last in view.history.undone_spans())
+    return Lineage(view.history).recent_loss() if has_undone_training else view.work.recent_loss.mean
 
 
 def _has_standby(view: RunView) -> bool | None:

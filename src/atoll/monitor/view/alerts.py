@@ -43,6 +43,8 @@ class Alerts:
     shard_offline_since_ns: dict[int, int] = field(default_factory=dict)
     unblocked_ns: int = 0
     """Time at which a blocking problem last ended, or a syncer resumed the run."""
+    resumed_ns: int | None = None
+    """Time at which a syncer last resumed the run."""
 
     @property
     def has_shard_outage(self) -> bool:
@@ -64,6 +66,7 @@ class Alerts:
 
     def on_resumed(self, now_ns: int) -> None:
         self.on_problems(now_ns, ())
+        self.resumed_ns = now_ns
         self.unblocked_ns = now_ns
 
     def on_notice(self, line: NoticeLine) -> None:

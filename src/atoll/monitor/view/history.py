@@ -58,6 +58,8 @@ class SlotRow:
     """Size of the update, times the number of ready learners."""
     represented_slots: float = 1.0
     """Number of slots that this row represents, once older ones are thinned out."""
+    steps: int | None = None
+    """The run's clock; None in the overviews of earlier versions."""
 
 
 class Continuation(NamedTuple):
@@ -128,6 +130,7 @@ class History:
     def on_quorum(self, line: QuorumLine, fragment: int) -> None:
         row = self._row(line.slot, fragment)
         row.progress = line.progress
+        row.steps = line.steps
         row.lr = self.newest_lr
         row.ready = line.ready
 
@@ -240,18 +243,19 @@ class History:
 
     def is_undone(self, slot: int) -> bool:
         """Return whether a rollback has removed the training after this slot from the model."""
-        return any(first <= slot <= last for first, last in self._undone_spans())
+        return any(first <= slot <= last for first, last in self.undone_spans())
 
     def is_discarded(self, slot: int) -> bool:
         """Return whether a rollback has discarded the model of this slot."""
-        return any(first < slot <= last for first, last in self._undone_spans())
+        return any(first < slot <= last for first, last in self.undone_spans())
 
     def lasting_slots(self, start: int, stop: int) -> int:
         """Return how many slots after `start` and up to `stop` are part of the present model."""
-        overlaps = (min(stop, last) - max(start, first) for first, last in self._undone_spans())
+        overlaps = (min(stop, last) - max(start, first) for first, last in self.undone_spans())
         return stop - start - sum(overlap for overlap in overlaps if overlap > 0)
 
-    def _undone_spans(self) -> list[tuple[int, int]]:
+    def undone_spans(self) -> list[tuple[int, int]]:
+        """Return for each lasting rollback the slot of its checkpoint, and the last slot that it has undone."""
         return [
             (continuation.checkpoint_slot, continuation.slot)
             for continuation in self.lasting_continuations()
