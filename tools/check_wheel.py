@@ -49,7 +49,7 @@ def train() -> None:
 
 def check() -> None:
     assert "site-packages" in kernels.__file__, f"{kernels.__file__} does not come from a wheel"
-    for name in ("py.typed", "monitor/page/page.html", "learner/pytorch/data/_workers.abi3.so"):
+    for name in ("py.typed", "monitor/page/page.html", "monitor/page/page.js", "learner/pytorch/data/_workers.abi3.so"):
         assert files("atoll").joinpath(name).is_file(), f"the wheel lacks {name}"
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder, "run")

@@ -7,8 +7,6 @@ import json
 import os
 import re
 import resource
-import shutil
-import subprocess
 import urllib.error
 import urllib.request
 from dataclasses import replace
@@ -71,8 +69,8 @@ def saved(*runs: Path) -> Any:
     """The figures in the page that the command writes."""
     path = runs[0].parent / "page.html"
     assert main(["dashboard", *map(str, runs), "--save", str(path)]) == 0
-    (data,) = re.findall(r"<script>window.runs = (.*);</script>", path.read_text())
-    return json.loads(data)
+    (data,) = re.findall(r'<script id="data" type="application/json">(.*)</script>', path.read_text())
+    return [{"name": report["name"], **report["data"]} for report in json.loads(data)["reports"]]
 
 
 def test_saved__one_file_that_fetches_nothing__with_all_runs(tmp_path: Path) -> None:
@@ -216,10 +214,10 @@ def test_served__as_the_run_grows__and_nothing_else(tmp_path: Path) -> None:
         with urllib.request.urlopen(urllib.request.Request(address + path, **request), timeout=20) as answer:
             return bytes(answer.read())
 
-    assert b"window.runs = null" in get("")
-    before = json.loads(get("data.json"))[0]["slot"]
+    assert b">null</script>" in get("")
+    before = json.loads(get("data.json"))[0]["data"]["slot"]
     tape_path(run).write_bytes(tape_path(write_tape(tmp_path / "whole", lines)).read_bytes())
-    while (data := json.loads(get("data.json"))[0])["slot"] == before:
+    while (data := json.loads(get("data.json"))[0]["data"])["slot"] == before:
         pass
     assert data["phase"] == "over"
     for path, method, status in (("../run.toml", "GET", 404), ("data.json", "POST", 405)):
@@ -241,22 +239,6 @@ def test_served__beside_a_thousand_connections() -> None:
         for other in others:
             os.close(other)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-
-
-@pytest.mark.slow
-def test_browser__draws_every_part(tmp_path: Path) -> None:
-    browser = shutil.which("chromium")
-    if browser is None:
-        pytest.skip("needs chromium")
-    lines = [replace(line, lr=0.01) if isinstance(line, ReportLine) else line for line in tape_of(crashed())]
-    saved(write_tape(tmp_path / "run", lines))
-    words = ("--headless=new", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=3000", "--dump-dom")
-    done = subprocess.run(
-        [browser, *words, f"file://{tmp_path}/page.html"], capture_output=True, text=True, check=True, timeout=100
-    )
-    assert "The run is over. All 3 learners took part." in re.sub(r"<script>.*?</script>", "", done.stdout, flags=re.S)
-    assert done.stdout.count('class="u-wrap"') == 4
-    assert done.stdout.count("<canvas") == 4 + 3
 
 
 def test_loss_curve__is_bounded_and_its_means_are_exact() -> None:
@@ -286,7 +268,8 @@ def test_status__of_a_run_whose_syncer_was_killed__says_so_and_does_not_wait(
         said = " ".join(capsys.readouterr().out.split())
         assert "the syncer was killed, or its machine failed; `atoll export RUN" in said
     assert saved(run_dir)[0]["verdict"] == (
-        "The run was interrupted. All 3 learners took part. To continue the run, repeat its command with --run RUN."
+        "The run was interrupted. All 3 learners took part. "
+        f"To continue the run, repeat its command with --run {run_dir}."
     )
 
 

@@ -39,7 +39,6 @@ def main(options: DashboardCommand) -> int:
     from atoll.monitor.display.web import WebServer
     from atoll.protocol.channel import format_address
 
-    dashboard.data()  # this call reports a damaged run before the server starts
     server = WebServer(options.listen, dashboard.routes)
     print(f"http://{format_address(server.host, server.port)}  (Ctrl-C ends the page, not the run)", flush=True)
     signal.sigwait({signal.SIGINT, signal.SIGTERM})

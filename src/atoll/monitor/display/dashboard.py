@@ -1,35 +1,29 @@
 """The page of one or several runs: served while they go on, or saved as one file that works offline."""
 
+import base64
 import re
-import threading
 import time
 from collections.abc import Mapping
 from importlib.resources import files
-from typing import Any
+from importlib.resources.abc import Traversable
 
 import msgspec
 
 from atoll.common.files.bucket import Location
-from atoll.monitor.display.page_data import page_data
+from atoll.monitor.display.page_feed import RunFeed
 from atoll.monitor.display.web import Response, Route
-from atoll.monitor.view.reader import TapeFollower, not_begun_error
-from atoll.monitor.view.run_view import RunView
-from atoll.storage.tape.files import printable
+from atoll.monitor.view.reader import not_begun_error
 
-REST_FACTOR = 20
-"""Time between refreshes, as a multiple of their duration, so that they use at most 5% of a core."""
+READ_WAIT_S = 2.0
+"""Time for which a request waits for new data, before it answers with the last data."""
+LIBRARY = "uplot.js"
 
 
 class Dashboard:
-    """Follows the tapes of some runs, which are given by their display names, and serves their metrics."""
+    """Follows some runs, which are given by their display names. Raises RunError if one cannot be read at first."""
 
     def __init__(self, runs: Mapping[str, Location]) -> None:
-        self._runs = runs
-        self._views = {name: RunView(live=True, all_sessions=True) for name in runs}
-        self._followers = {name: TapeFollower(run, self._views[name]) for name, run in runs.items()}
-        self._lock = threading.Lock()
-        self._json: bytes | None = None
-        self._next_refresh_s = 0.0
+        self._feeds = [RunFeed(name, run) for name, run in runs.items()]
 
     @property
     def routes(self) -> dict[str, Route]:
@@ -40,29 +34,21 @@ class Dashboard:
         }
 
     def data(self) -> bytes:
-        """Return the newest metrics as JSON. Browsers that ask at the same time get the same ones."""
-        with self._lock:
-            started_s = time.monotonic()
-            if self._json is not None and started_s < self._next_refresh_s:
-                return self._json
-            is_first = self._json is None
-            self._json = msgspec.json.encode([self._read_metrics(name) for name in self._runs])
-            if not is_first:  # The first refresh reads the whole tape, and takes far longer than later ones.
-                now_s = time.monotonic()
-                self._next_refresh_s = now_s + REST_FACTOR * (now_s - started_s)
-            return self._json
+        """Return the newest data of each run as JSON."""
+        for feed in self._feeds:
+            feed.start_read()
+        deadline_s = time.monotonic() + READ_WAIT_S
+        for feed in self._feeds:
+            feed.wait_for_read(deadline_s)
+        return msgspec.json.encode([feed.report() for feed in self._feeds])
 
     def saved(self) -> bytes:
-        """Return the page with its metrics, as one file."""
-        metrics = [self._read_metrics(name, must_have_begun=True) for name in self._runs]
-        return page(msgspec.json.encode(metrics))
-
-    def _read_metrics(self, name: str, *, must_have_begun: bool = False) -> Any:
-        view = self._views[name]
-        self._followers[name].follow_into(view.feed, view)
-        if view.run is None and must_have_begun:
-            raise not_begun_error(self._runs[name])
-        return printable({"name": name, **page_data(view)})
+        """Return the page with its data, as one file."""
+        for feed in self._feeds:
+            if not feed.reading.has_begun:
+                raise not_begun_error(feed.run)
+        saved = {"unix_s": time.time(), "reports": [feed.report() for feed in self._feeds]}
+        return page(msgspec.json.encode(saved))
 
 
 def page(data: bytes) -> bytes:
@@ -70,8 +56,18 @@ def page(data: bytes) -> bytes:
     folder = files("atoll.monitor") / "page"
     parts = {
         b"style": (folder / "uplot.css").read_bytes() + (folder / "page.css").read_bytes(),
-        b"library": (folder / "uplot.js").read_bytes(),
+        b"library": (folder / LIBRARY).read_bytes(),
         b"data": data.replace(b"<", b"\\u003c"),  # a string could otherwise close the script tag
-        b"script": (folder / "page.js").read_bytes(),
+        b"modules": _import_map(folder),
     }
     return re.sub(rb"\{\{(\w+)\}\}", lambda found: parts[found[1]], (folder / "page.html").read_bytes())
+
+
+def _import_map(folder: Traversable) -> bytes:
+    """Return an import map that contains the page's modules, so that they can import each other within one file."""
+    imports = {}
+    for file in sorted(folder.iterdir(), key=lambda file: file.name):
+        if file.name.endswith(".js") and file.name != LIBRARY:
+            source = f"{file.read_text(encoding='utf-8')}//# sourceURL={file.name}\n"
+            imports[file.name] = "data:text/javascript;base64," + base64.b64encode(source.encode()).decode()
+    return msgspec.json.encode({"imports": imports})

@@ -1,13 +1,15 @@
 """The data that the dashboard shows for one run, as plain values for JSON.
 
-Times are in seconds since the first line of the tape. The script that draws them is monitor/page/page.js.
+Times are in seconds since the first line of the tape. The scripts that draw them are in monitor/page/.
 """
 
 import math
+import re
+import shlex
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from atoll.common.units import duration
 from atoll.method.outer_step import AUTO_RATE
@@ -18,16 +20,18 @@ from atoll.monitor.analysis.headline import Health
 from atoll.monitor.analysis.learner_status import LearnerStatus
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fragment_ledgers, weighted_tokens
-from atoll.monitor.display import page_curves
-from atoll.monitor.view.history import History, StateSpan
+from atoll.monitor.display.page_curves import Curves, elapsed_s, interpolate
+from atoll.monitor.view.history import History, SlotRow, StateSpan
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedState
+from atoll.monitor.view.wall_clock import NO_CLOCK, WallClock
 from atoll.protocol.reasons import GOOD_ENDS
 
 BINS_MAX = 160
 """Largest number of bins into which the time of a run is divided."""
-LEARNER_POINTS_MAX = 200
 EVENTS_MAX = 300
+RUN_PLACEHOLDER = re.compile(r"(\batoll [a-z]+ |--run )RUN\b|\bRUN(?=/terms/)")
+"""The places where a remedy says RUN for the run's location. Elsewhere, that word may be the user's."""
 
 # A cell of a learner's timeline holds the percentage of merges that included it, or one of these codes.
 ABSENT = -1
@@ -47,45 +51,72 @@ CELL_OF_STATE = {
 }
 
 
-def page_data(view: RunView) -> dict[str, Any]:
-    """Return everything that the page shows."""
+class Event(NamedTuple):
+    """A notice, or a change of a learner's state."""
+
+    now_ns: int
+    text: str
+
+
+def page_data(view: RunView, location: str = "RUN", clock: WallClock = NO_CLOCK) -> dict[str, Any]:
+    """Return everything that the page shows. Remedies name the run by its `location`."""
     now = status(view)
-    found = advice(view)
-    if now.level is Health.BAD:
-        found = [finding for finding in found if finding.kind is not FindingKind.ALL_GOOD]
-    problems = [finding.text for finding in found]
+    curves = Curves(view)
+    events = _newest_events(view)
+    stage_texts = {stage.text for stage in view.stages}
     bins = TimeBins(view)
     states = attendance(view)
     return {
         "run": now.run_id,
         "phase": now.phase,
         "level": now.level,
-        "verdict": now.headline,
+        "verdict": with_location(now.headline, location),
         "standby": now.standby,
         "progress": now.progress,
         "slot": now.slot,
         "position": now.position,
-        "elapsed": duration(now.elapsed_s),
-        "left": None if now.left_s is None else duration(now.left_s),
+        "elapsed_s": now.elapsed_s,
+        "left_s": now.left_s,
         "tokens": now.tokens,
+        "model_tokens": _whole_tokens(view, view.merges.kept_fragment_tokens),
+        "earlier_tokens": _whole_tokens(view, view.merges.earlier_fragment_tokens),
         "tokens_s": now.tokens_per_s,
         "loss": now.loss,
         "evaluated": now.evaluated,
         "evaluated_at": now.evaluated_at,
         "kept": now.kept,
-        "problems": problems,
-        "learners": [_learner_data(view, learner, states[learner.name], bins) for learner in now.learners],
+        "problems": [with_location(text, location) for text in _problems(view, now.level)],
+        "learners": [_learner_data(view, learner, states[learner.name], bins, curves) for learner in now.learners],
         "seconds": bins.width_s * bins.count,
-        "curve": page_curves.loss_curve(view),
-        "evals": page_curves.evaluation_curve(view),
-        "rates": page_curves.lr_curve(view),
-        "departures": page_curves.departure_marks(view),
-        "stages": page_curves.stage_marks(view),
+        "curve": curves.loss(),
+        "evals": curves.evaluations(),
+        "rates": curves.learning_rate(),
+        "departures": curves.departures(),
+        "stages": curves.stages(),
         "speed": bins.speed(),
         "links": bins.traffic(),
-        "events": _events(view),
+        "events": [(round(elapsed_s(view, now_ns), 1), with_location(text, location)) for now_ns, text in events],
+        "events_unix_s": [clock.unix_s(now_ns, is_command=text in stage_texts) for now_ns, text in events],
         "details": _details(view),
     }
+
+
+def _problems(view: RunView, level: Health) -> Iterator[str]:
+    """Yield all findings, including those that the status leaves to the dashboard."""
+    for finding in advice(view):
+        if finding.omitted:
+            yield from (omitted.text for omitted in finding.omitted)
+        elif finding.kind is not FindingKind.ALL_GOOD or level is not Health.BAD:
+            yield finding.text
+
+
+def with_location(text: str, location: str) -> str:
+    """Return a text whose commands can be pasted into a shell."""
+    return RUN_PLACEHOLDER.sub(lambda found: (found[1] or "") + shlex.quote(location), text)
+
+
+def _whole_tokens(view: RunView, fragment_tokens: int) -> int:
+    return fragment_tokens // max(1, view.fragments)
 
 
 class TimeBins:
@@ -99,6 +130,7 @@ class TimeBins:
             row for slot, row in sorted(view.history.slots.items()) if row.settled_ns and view.is_regular(slot)
         ]
         self._closed_ns = [row.closed_ns for row in self._rows]
+        self._slots = [row.slot for row in self._rows]
         self.count = min(BINS_MAX, max(1, len(self._rows) // 2))
         self.width_s = (self._stop_ns - self._start_ns) / 1e9 / self.count
         self._bins_per_half_round = math.ceil(view.fragments * self.count / max(1, 2 * len(self._rows)))
@@ -163,7 +195,9 @@ class TimeBins:
         return min(100, 100 * sum(merges[nearby]) // slots) if slots else TRAINING
 
     def speed(self) -> dict[str, list[float]]:
-        """Return the tokens per second of all learners together."""
+        """Return the tokens per second of all learners together. The history has tokens only together with losses."""
+        if not self._history.loss_ns:
+            return {"t": [], "all": []}
         totals = [self._tokens_at(self._start_of_bin_ns(index)) for index in range(self.count + 1)]
         rates = [round((after - before) / self.width_s, 1) for before, after in pairwise(totals)]
         return {"t": self._centers_s(), "all": rates}
@@ -182,23 +216,29 @@ class TimeBins:
 
     def traffic(self) -> dict[str, list[float]]:
         """Return the syncer's payload in MB/s, without retries and headers."""
-        sent_bytes = [0.0] * self.count
-        received_bytes = [0.0] * self.count
+        rows_by_bin: list[list[SlotRow]] = [[] for _ in range(self.count)]
         for row in self._rows:
-            index = self._index_at(row.closed_ns)
-            received_bytes[index] += row.represented_slots * row.received_bytes
-            sent_bytes[index] += row.represented_slots * row.sent_bytes
-        return {"t": self._centers_s(), "in": self._mb_per_s(received_bytes), "out": self._mb_per_s(sent_bytes)}
+            rows_by_bin[self._index_at(row.closed_ns)].append(row)
+        received = []
+        sent = []
+        for index, rows in enumerate(rows_by_bin):
+            scale = self._slots_per_row(index, rows) / (1e6 * self.width_s)
+            received.append(round(scale * sum(row.received_bytes for row in rows), 4))
+            sent.append(round(scale * sum(row.sent_bytes for row in rows), 4))
+        return {"t": self._centers_s(), "in": received, "out": sent}
 
-    def _mb_per_s(self, bytes_per_bin: Sequence[float]) -> list[float]:
-        return [round(size_bytes / (1e6 * self.width_s), 4) for size_bytes in bytes_per_bin]
+    def _slots_per_row(self, index: int, rows: Sequence[SlotRow]) -> float:
+        """Return for how many slots each row of a bin stands. A bin has a varying share of the sampled old slots."""
+        if all(row.represented_slots == 1 for row in rows):
+            return 1.0
+        first_slot = interpolate(self._start_of_bin_ns(index), self._closed_ns, self._slots) or 0
+        last_slot = interpolate(self._start_of_bin_ns(index + 1), self._closed_ns, self._slots) or 0
+        return (last_slot - first_slot) / len(rows)
 
 
-def _learner_data(view: RunView, learner: LearnerStatus, presence: Attendance, bins: TimeBins) -> dict[str, Any]:
-    curve = view.history.curves.get(learner.name)
-    points = [] if curve is None else curve.means(LEARNER_POINTS_MAX)
-    times_s = [page_curves.elapsed_s(view, point.now_ns) for point in points]
-    losses = [round(point.loss, 4) for point in points]
+def _learner_data(
+    view: RunView, learner: LearnerStatus, presence: Attendance, bins: TimeBins, curves: Curves
+) -> dict[str, Any]:
     return {
         "name": learner.name,
         "state": learner.state,
@@ -213,17 +253,16 @@ def _learner_data(view: RunView, learner: LearnerStatus, presence: Attendance, b
         "sessions": learner.sessions,
         "last": learner.last_outcome,
         "cells": bins.timeline(learner.name),
-        "loss": [times_s, losses],
+        "curve": curves.learner_loss(learner.name),
     }
 
 
-def _events(view: RunView) -> list[tuple[float, str]]:
-    """Return the time and text of all notices and of the learners' events, newest first."""
+def _newest_events(view: RunView) -> list[Event]:
+    """Return the notices and the learners' events, newest first."""
     events = list(view.history.notices)
     for name in view.history.spans:
         events += _learner_events(view.history, name)
-    newest = sorted(events, reverse=True)[:EVENTS_MAX]
-    return [(round(page_curves.elapsed_s(view, now_ns), 1), text) for now_ns, text in newest]
+    return [Event(now_ns, text) for now_ns, text in sorted(events, reverse=True)[:EVENTS_MAX]]
 
 
 def _learner_events(history: History, name: str) -> Iterator[tuple[int, str]]:
@@ -254,7 +293,9 @@ def _details(view: RunView) -> dict[str, list[tuple[str, str]]]:
     stages = [(f"slot {line.slot}", line.text) for line in view.stages]
     return {
         **({"Changes of the recipe": stages} if stages else {}),
-        "Outcome of all tokens": [(name, f"{count:,.0f} ({count / computed:.1%})") for name, count in tokens.items()],
+        "Outcome of the tokens computed in this run": [
+            (name, f"{count:,.0f} ({count / computed:.1%})") for name, count in tokens.items()
+        ],
         "Settings": [_setting_row(name, value) for name, value in sorted(settings.items())],
         "Versions": [(name, str(value)) for name, value in sorted(versions.items())],
     }
