@@ -17,7 +17,7 @@ import pytest
 from atoll.monitor.analysis.status import status
 from atoll.monitor.display import dashboard, page_feed
 from atoll.monitor.display.dashboard import Dashboard
-from atoll.monitor.display.page_data import page_data, with_location
+from atoll.monitor.display.page_data import ABSENT, OFFLINE, page_data, with_location
 from atoll.monitor.view import run_view
 from atoll.monitor.view.reader import TapeFollower
 from atoll.monitor.view.run_view import RunView
@@ -127,6 +127,17 @@ def test_departures__tell_a_kill_from_a_planned_end() -> None:
     marks = page_data(fold(sixteen()))["departures"]
     planned = dict(zip(marks["text"], marks["planned"], strict=True))
     assert planned == {"l2": True} | dict.fromkeys(("l1", "l3", "l4", "l5", "l6", CLOUD_NAME), False)
+
+
+def test_timeline__is_offline_between_two_sessions__and_empty_after_the_last() -> None:
+    world = new_world(equal(3))
+    for name in ("l1", "l2"):
+        world.at(3 * S, lambda name=name: world.agents[name].learner.terminate())
+    world.at(8 * S, lambda: world.join(world.learners[1]))
+    train_until(world, 12)
+    _, returned, departed = page_data(fold(tape_of(world)))["learners"]
+    middle = len(returned["cells"]) // 2
+    assert (returned["cells"][middle], departed["cells"][middle]) == (OFFLINE, ABSENT)
 
 
 def test_problems__include_those_that_the_status_leaves_to_the_dashboard() -> None:

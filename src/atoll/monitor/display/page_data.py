@@ -43,6 +43,7 @@ OWNER = -6
 EXCLUDED = -7
 CELL_OF_STATE = {
     ObservedState.AWAY: OFFLINE,
+    ObservedState.ENDED: OFFLINE,
     ObservedState.IDLE: IDLE,
     ObservedState.JOINING: JOINING,
     ObservedState.READY: TRAINING,
@@ -161,7 +162,8 @@ class TimeBins:
         cells = [ABSENT] * self.count
         ready_slots = [0] * self.count
         for span in self._history.spans.get(name, []):
-            if span.state not in CELL_OF_STATE:
+            has_left_for_good = span.state is ObservedState.ENDED and span.stop_ns is None
+            if has_left_for_good or span.state not in CELL_OF_STATE:
                 continue
             for index, start_ns, stop_ns in self._split(span):
                 if span.state is ObservedState.READY:
