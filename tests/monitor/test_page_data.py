@@ -21,6 +21,7 @@ from atoll.monitor.display.page_data import ABSENT, OFFLINE, page_data, with_loc
 from atoll.monitor.view import run_view
 from atoll.monitor.view.reader import TapeFollower
 from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.wall_clock import TermTimes, WallClock
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import Tape, load_past
 from atoll.storage.tape.records import NoticeLine, Record, ReopenedLine, ResumedLine, StageLine
@@ -208,6 +209,11 @@ def event_times(run: Path) -> list[float | None]:
 
 def test_event_times__include_pauses(paused_twice: Path) -> None:
     assert event_times(paused_twice) == pytest.approx([10, DAY_S, 2 * DAY_S + 1, 3 * DAY_S + 1], abs=60)
+
+
+def test_absence__includes_a_pause() -> None:
+    clock = WallClock((TermTimes(0, 5 * S, BEGAN_S), TermTimes(5 * S, 20 * S, BEGAN_S + 7200)))
+    assert "l1 came back after 2 h 00 min" in [text for _, text in page_data(fold(sixteen()), clock=clock)["events"]]
 
 
 def test_event_times__of_a_copy__are_unknown_after_the_first_term(paused_twice: Path, tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def page_data(view: RunView, location: str = "RUN", clock: WallClock = NO_CLOCK)
     """Return everything that the page shows. Remedies name the run by its `location`."""
     now = status(view)
     curves = Curves(view)
-    events = _newest_events(view)
+    events = _newest_events(view, clock)
     stage_texts = {stage.text for stage in view.stages}
     bins = TimeBins(view)
     states = attendance(view)
@@ -259,15 +259,15 @@ def _learner_data(
     }
 
 
-def _newest_events(view: RunView) -> list[Event]:
+def _newest_events(view: RunView, clock: WallClock) -> list[Event]:
     """Return the notices and the learners' events, newest first."""
     events = list(view.history.notices)
     for name in view.history.spans:
-        events += _learner_events(view.history, name)
+        events += _learner_events(view.history, name, clock)
     return [Event(now_ns, text) for now_ns, text in sorted(events, reverse=True)[:EVENTS_MAX]]
 
 
-def _learner_events(history: History, name: str) -> Iterator[tuple[int, str]]:
+def _learner_events(history: History, name: str, clock: WallClock) -> Iterator[tuple[int, str]]:
     spans = history.spans[name]
     first_ready = next((span for span in spans if span.state is ObservedState.READY), None)
     if first_ready is not None:
@@ -280,7 +280,10 @@ def _learner_events(history: History, name: str) -> Iterator[tuple[int, str]]:
     for absence in history.absences(name):
         yield absence.start_ns, f"{name} went offline ({absence.reason})"
         if absence.return_ns is not None:
-            yield absence.return_ns, f"{name} came back after {duration((absence.return_ns - absence.start_ns) / 1e9)}"
+            yield (
+                absence.return_ns,
+                f"{name} came back after {duration(clock.between_s(absence.start_ns, absence.return_ns))}",
+            )
     last = spans[-1]
     if last.state is ObservedState.ENDED and last.reason.code not in GOOD_ENDS:
         yield last.start_ns, f"{name} left ({last.reason})"

@@ -43,6 +43,15 @@ class WallClock(NamedTuple):
             matching = [term for term in matching if term.start_ns == now_ns]
         return now_ns / 1e9 + matching[0].offset_s if matching else None
 
+    def between_s(self, start_ns: int, stop_ns: int) -> float:
+        """Return the time between two lines, with any pause if their times are known."""
+        start_s = self.unix_s(start_ns)
+        stop_s = self.unix_s(stop_ns)
+        clock_s = (stop_ns - start_ns) / 1e9
+        if start_s is None or stop_s is None:
+            return clock_s
+        return max(clock_s, stop_s - start_s)
+
 
 NO_CLOCK = WallClock()
 
