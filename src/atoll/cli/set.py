@@ -26,12 +26,16 @@ WHOLE_NUMBERS = ("quorum", "steps", "tokens")
 class Set:
     """Change settings of a run, from its next slot on. It may be running, paused or over.
 
-    lr-scale: a factor of at most 1 on the learning rate of all learners, which replaces any earlier one.
-    outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
-    grace: share of the spare time for which a slot waits for slower learners; 0: none. steps, tokens or epochs: a
-    greater length, in the run's unit. exclusion: on (the default) or off; whether to drop the work of learners that
-    disagree with other sites. checkpoint-minutes: the time between two checkpoints; 0: the default. The change is
-    recorded on the tape and survives a restart of the syncer; run.toml keeps the initial settings.
+    \b
+        steps, tokens, epochs     a greater length, in the run's unit
+        lr-scale                  a factor of at most 1 on all learning rates; it replaces any earlier one
+        checkpoint-minutes        the time between two checkpoints; 0 is the default
+        exclusion                 on or off: whether to drop the work of a site that disagrees with the others
+        outer-lr, outer-momentum  the outer Nesterov step
+        quorum                    the learners that a merge needs; 0 is the default
+        grace                     the share of the spare time for which a slot waits for slower learners
+
+    A change survives a restart of the syncer. run.toml keeps the initial settings.
     """
 
     run: Location = argument("Directory or bucket of the run.")

@@ -53,7 +53,7 @@ class Add(OneSite):
     """
 
     expires: str | None = option("Lifetime from now, such as 12h or 7d. Default: until it is revoked.")
-    read_only: bool = option("Allow `atoll export` and `atoll doctor`, but no training.", False)
+    read_only: bool = option("Allow `atoll status`, `eval`, `export` and `doctor`, but no training.", False)
 
 
 @command(Add)

@@ -38,9 +38,9 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         ATOLL_JOIN=atoll1:... atoll run -- torchrun ...                    # the second
         atoll run --run runs/local --learners 2 train.py --lr 3e-4         # both on this machine
 
-    Ctrl-C saves the model and pauses the run; the same command with --run DIR continues it. Exit status 0 means that
-    the run is over, or that this job has ended as planned. If ATOLL_JOIN is set, the learners join that run instead of
-    starting one.
+    Ctrl-C saves the model and ends this machine's processes; the same command with --run DIR continues. Other sites
+    train on, unless you use `atoll pause`. Exit status 0 means that the run is over, or that this job has ended as
+    planned. If ATOLL_JOIN is set, the learners join that run instead of starting one.
     """
 
     script: tuple[str, ...] = argument("A Python script or any other command, with its own options.", ())
