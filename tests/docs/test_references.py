@@ -155,10 +155,11 @@ def test_the_reference_of_commands__is_current() -> None:
 
 
 def test_the_page_of_errors__quotes_messages_that_exist() -> None:
-    source = "".join(path.read_text() for path in (ROOT / "src/atoll").rglob("*.py"))
+    nodes = (node for path in (ROOT / "src/atoll").rglob("*.py") for node in ast.walk(ast.parse(path.read_text())))
+    texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
     quotes = re.findall(r"^\| `(.*?)` \|", (ROOT / "docs/reference/errors.md").read_text(), re.MULTILINE)
     assert len(quotes) > 10
-    assert [quote for quote in quotes if quote not in source] == []
+    assert [quote for quote in quotes if quote not in texts] == []
 
 
 def test_the_readme__links_every_page_for_users() -> None:
