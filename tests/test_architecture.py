@@ -155,6 +155,17 @@ def test_readers_of_data__see_only_the_narrow_interface() -> None:
         assert not imports(path) & {"atoll.learner.data.rank_data", "atoll.learner.data.site_data"}, path
 
 
+def test_a_store_that_fails__is_not_taken_for_a_missing_file() -> None:
+    """These methods of pathlib return False after any error. Use `has_file`, `has_folder` or `is_present`."""
+    outside_the_store = {"memory_budget.py": 1, "preflight.py": 1, "step_log.py": 3, "initial_model.py": 2}
+    outside_the_store["open_run.py"] = 2
+    lenient = {"exists", "is_file", "is_dir", "isfile", "isdir"}
+    for folder in ("storage", "syncer", "control"):
+        for path in (SOURCE / folder).rglob("*.py"):
+            names = [node.attr for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Attribute)]
+            assert sum(name in lenient for name in names) == outside_the_store.get(path.name, 0), path
+
+
 def test_no_bytecode_is_inspected() -> None:
     for path in modules():
         assert not {"dis", "opcode"} & set(imports(path)), path

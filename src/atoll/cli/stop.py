@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from atoll.cli import arguments
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, is_present
 from atoll.common.options import argument
 from atoll.common.stdio import warn
 from atoll.control.requests import stop_run
@@ -38,7 +38,7 @@ def main(options: Stop) -> int:
 def report_end(run: StoredRun) -> int:
     """Print how the run ended, and return the exit status."""
     location = run.location
-    if not location.exists():
+    if not is_present(location):
         print(f"the run in {location} had not begun, and left no files")
         return 0
     model = final_model_of(location) if run.is_over() else None

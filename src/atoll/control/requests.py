@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from atoll.common.files.bucket import is_present
 from atoll.common.wait_notice import logging_wait, reporting_wait
 from atoll.control.stored_run import StoredRun
 from atoll.errors import ConfigError, RunError
@@ -79,7 +80,7 @@ def request_stop(run: StoredRun, warn: Warn) -> None:
     """Ask for the end of the run, even if it is paused. An earlier request comes first, if it can be answered."""
     if is_paused(run.location):
         check_unedited(run.location)  # Every waiting syncer would refuse to lead, and exit.
-    has_begun = layout_file(run.location).exists()
+    has_begun = is_present(layout_file(run.location))
     can_be_answered = has_begun and (run.has_local_processes() or is_written(run.tape))
     if not can_be_answered or is_paused(run.location):
         remove_request(run.location)

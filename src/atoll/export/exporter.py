@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.files.atomic_files import remove_temporary_files
+from atoll.common.files.bucket import is_present
 from atoll.common.stdio import warn
 from atoll.control.following import (
     ModelFeed,
@@ -50,9 +51,9 @@ def saved_model(source: str) -> Path | None:
         return None
     model = final_model_of(path)
     if not isinstance(model, Path):
-        is_model_folder = not (path / "run.toml").exists() and any(path.glob("*.safetensors"))
+        is_model_folder = not is_present(path / "run.toml") and any(path.glob("*.safetensors"))
         return path if is_model_folder else None
-    is_stale = (path / TAPE_FOLDER).exists() and saved_versions(path / "model") != MergedReader(path).versions()
+    is_stale = is_present(path / TAPE_FOLDER) and saved_versions(path / "model") != MergedReader(path).versions()
     return None if is_stale else model
 
 

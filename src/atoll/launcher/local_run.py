@@ -19,6 +19,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from atoll.common.endings import Ending
+from atoll.common.files.bucket import is_present
 from atoll.common.host.disk_space import describe_full_disk
 from atoll.common.script_events import RETRY_S
 from atoll.common.stdio import SIGNAL_STATUS, ending_signals, warn
@@ -314,7 +315,7 @@ class LocalRun:
         first = self.scripts[0]
         if not first.has_succeeded:
             return
-        if (self.run_dir / TAPE_FOLDER).exists():  # Learners elsewhere may have joined.
+        if is_present(self.run_dir / TAPE_FOLDER):  # Learners elsewhere may have joined.
             self._pause(EXIT_BAD_INPUT)
         raise RunError(f"the script of {first.child.name} ended without joining the run; {first.advice}")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
-from atoll.common.files.bucket import BucketPath, Location, local_folder, poll_s
+from atoll.common.files.bucket import BucketPath, Location, is_present, local_folder, poll_s
 from atoll.common.foreign_text import plain_line
 from atoll.common.script_state import OWN_SYNCER
 from atoll.common.stdio import warn
@@ -152,7 +152,7 @@ def _without_missing_tracker(options: Run, run_dir: Location) -> Run:
 @contextmanager
 def _claimed(run_dir: Location, run_id: str, console: Console, *, is_new: bool) -> Iterator[None]:
     """Keep other launchers away from the directory. If a new run fails before it has any content, remove it."""
-    folder_existed = run_dir.exists()
+    folder_existed = is_present(run_dir)
     claim = claim_run(run_dir)
     try:
         yield
@@ -180,7 +180,7 @@ def _remove_if_unused(run_dir: Location, run_id: str, console: Console, *, folde
 def _prepare(options: Run, run_dir: Location, run_id: str, console: Console) -> PreparedRun:
     """Create or reopen the run's directory, and write its ticket."""
     host, port = where_to_listen(run_dir, options.listen, warn)
-    replayed_lines = replay_tape(run_dir, console, options.init) if (run_dir / TAPE_FOLDER).exists() else 0
+    replayed_lines = replay_tape(run_dir, console, options.init) if is_present(run_dir / TAPE_FOLDER) else 0
     open_rundir(run_dir, run_id)
     store_options(options, run_dir)
     if console.view.run is None:

@@ -38,7 +38,7 @@ from atoll.protocol.recipe import Recipe
 from atoll.protocol.site_link.agent_pipe import Setup
 from atoll.protocol.site_link.shared_memory import plan_of
 from atoll.protocol.sites import name_at
-from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
+from atoll.protocol.ticket import OVER, Access, access_to, is_known_to_be_over, is_path, is_ticket, site_of, source_of
 from atoll.protocol.wire_limits import check_specs_fit
 from atoll.storage.directory.run_directory import check_version
 from atoll.storage.logs.step_log import SessionLogs, check_folder
@@ -270,7 +270,7 @@ def _resolve_access(source: str) -> Access:
     if not is_path(source):
         return access_to(source)
     check_version(Path(source))
-    if is_over(source):
+    if is_known_to_be_over(source):
         raise run_over(source, "the run is over")
     return Access(os.path.abspath(source))
 

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_folder
 from atoll.common.foreign_text import TICKET_PREFIX
 from atoll.errors import ConfigError, JoinError
 from atoll.protocol.channel import addresses_in, check_text, is_url, load_token, parse_target, unreachable_remedy
@@ -216,21 +216,34 @@ def site_of(source: str) -> str:
 
 
 def is_over(directory: str | Location) -> bool:
-    """Whether the run in this directory, or with this ticket file, is over, so that nobody can join it."""
-    with contextlib.suppress(OSError):
-        path = Path(directory) if isinstance(directory, str) else directory
+    """Whether the run in this directory, or with this ticket file, is over, so that nobody can join it.
+
+    Raises OSError if the store cannot tell.
+    """
+    path = Path(directory) if isinstance(directory, str) else directory
+    try:
         return _ticket_file(path).read_bytes().strip() == OVER.encode()
-    return False
+    except FileNotFoundError, NotADirectoryError:
+        return False
+
+
+def is_known_to_be_over(directory: str | Location) -> bool:
+    """Like `is_over`, but False if the store cannot tell. Use it only to stop waiting for a syncer."""
+    try:
+        return is_over(directory)
+    except OSError:
+        return False
 
 
 def _ticket_file(path: Location) -> Location:
-    return path / TICKET_FILE if path.is_dir() else path
+    return path / TICKET_FILE if has_folder(path) else path
 
 
 def ticket_in(path: Location) -> Ticket:
     """Read the ticket in a file or a run's directory. Raises JoinError if there is none, or ConfigError."""
-    file = _ticket_file(path)
+    file = path
     try:
+        file = _ticket_file(path)
         with file.open("rb") as opened:
             data = opened.read(FILE_BYTES_MAX)
     except FileNotFoundError:

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
-from stat import S_ISREG
+from stat import S_ISDIR, S_ISREG
 from typing import Any, BinaryIO, Literal, NamedTuple
 
 from atoll.common.files import bucket_client
@@ -50,6 +50,8 @@ POLL_MIN_S = 1.0
 REQUESTS_AT_ONCE = 16
 PARTS_AT_ONCE = 4
 """Parts of one large upload that are in flight."""
+ABSENT_MODE = 0
+"""Stands for the mode of a missing file. A real mode always includes the file's type."""
 ATTEMPTS = 3
 
 
@@ -405,10 +407,24 @@ def is_unreachable(error: BaseException) -> bool:
 
 def has_file(path: Location) -> bool:
     """Like `path.is_file()`, but raise OSError if the store cannot tell. Python's own method would return False."""
+    return path.is_file() if isinstance(path, BucketPath) else S_ISREG(_mode_of(path))
+
+
+def has_folder(path: Location) -> bool:
+    """Like `path.is_dir()`, but raise OSError if the store cannot tell."""
+    return path.is_dir() if isinstance(path, BucketPath) else S_ISDIR(_mode_of(path))
+
+
+def is_present(path: Location) -> bool:
+    """Like `path.exists()`, but raise OSError if the store cannot tell."""
+    return path.exists() if isinstance(path, BucketPath) else _mode_of(path) != ABSENT_MODE
+
+
+def _mode_of(path: Path) -> int:
     try:
-        return path.is_file() if isinstance(path, BucketPath) else S_ISREG(path.stat().st_mode)
+        return path.stat().st_mode
     except FileNotFoundError, NotADirectoryError:
-        return False
+        return ABSENT_MODE
 
 
 def poll_s(path: Location, usual_s: float) -> float:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from atoll.common.files.bucket import is_present
 from atoll.common.python_process import atoll_command
 from atoll.control.stored_run import StoredRun
 from atoll.errors import ConfigError, RunError
@@ -63,7 +64,7 @@ def train(side: Side, run: Path) -> None:
 
 
 def _is_over(run: Path) -> bool:
-    return owner_of(run) is not None and (run / SUMMARY_FILE).exists() and StoredRun(run).is_over()
+    return owner_of(run) is not None and is_present(run / SUMMARY_FILE) and StoredRun(run).is_over()
 
 
 def _show_progress(side: Side, run: Path, process: subprocess.Popen[bytes]) -> None:

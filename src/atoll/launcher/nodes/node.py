@@ -14,7 +14,7 @@ from atoll.launcher.nodes.links import Head, HeadClient, open_endpoint
 from atoll.launcher.nodes.site import Site
 from atoll.launcher.scripts.restart_policy import EXCUSED
 from atoll.launcher.scripts.script import Script
-from atoll.protocol.ticket import JOIN, access_to, is_over, is_path, source_of
+from atoll.protocol.ticket import JOIN, access_to, is_known_to_be_over, is_path, source_of
 
 GRACE_S = 10.0
 """Time for a script to end by itself after another node has failed."""
@@ -116,7 +116,7 @@ class Node:
         return self._endpoint.exchange(self._state, self._secret)
 
     def _verdict_without_ticket(self, error: JoinError) -> Verdict:
-        if is_path(self._ticket_source) and is_over(Path(self._ticket_source)):
+        if is_path(self._ticket_source) and is_known_to_be_over(Path(self._ticket_source)):
             return Verdict(end=AttemptEnd.DONE, cause=str(error))
         return Verdict(waiting_for=f"a ticket ({error})")
 

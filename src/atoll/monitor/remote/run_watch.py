@@ -14,7 +14,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import WATCHED, WatchQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.declared_recipe import RecipeOptions
-from atoll.protocol.ticket import OVER, access_to, is_over, is_path
+from atoll.protocol.ticket import OVER, access_to, is_known_to_be_over, is_path
 from atoll.protocol.versions import PROTOCOL_VERSION
 
 RETRY_FIRST_S = 0.5
@@ -86,7 +86,7 @@ class RunWatch:
 
         Returns None if there is no outage: the run is known to be over, or the syncer just has too many watchers.
         """
-        if self._source == OVER or (is_path(self._source) and is_over(self._source)):
+        if self._source == OVER or (is_path(self._source) and is_known_to_be_over(self._source)):
             self.is_over = True
             return None
         try:

@@ -4,7 +4,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_folder, is_present
 from atoll.errors import RunError
 from atoll.monitor.view.overview import Overview, taking_turns
 from atoll.monitor.view.run_view import RunView
@@ -72,16 +72,16 @@ class TapeFollower:
 
 
 def _check_has_tape(run_dir: Location) -> None:
-    if not run_dir.is_dir():
-        problem = "is a file" if run_dir.exists() else "does not exist"
+    if not has_folder(run_dir):
+        problem = "is a file" if is_present(run_dir) else "does not exist"
         raise RunError(f"directory {str(run_dir)!r} {problem}; give the directory of a run")
     check_version(run_dir)
     check_no_unfinished_fork(run_dir)
     check_tape_length(run_dir)
     tape = run_dir / TAPE_FOLDER
-    if tape.is_dir():
+    if has_folder(tape):
         return
-    if tape.exists():
+    if is_present(tape):
         raise RunError(f"{tape} is not a directory; give the directory of a run")
     read_settings(run_dir)  # This raises a more precise error if the directory holds no run.
     raise not_begun_error(run_dir)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from atoll.common.files.atomic_files import create_exclusively, is_vacant, remove_tree, write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, is_present
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
@@ -79,11 +79,11 @@ class Fork:
 
     def abandon(self) -> None:
         """Remove what a failed `create` has written. The marker stays, so that no new run begins there by mistake."""
-        if self._is_ours() and not self._new.settings_file.exists():
+        if self._is_ours() and not is_present(self._new.settings_file):
             remove_run(self._new.path, keep=True)
 
     def _is_ours(self) -> bool:
-        return self._marker.exists() and self._marker.read_bytes() == self._new.run_id.encode()
+        return is_present(self._marker) and self._marker.read_bytes() == self._new.run_id.encode()
 
     def _check_not_overtaken(self) -> None:
         """Remove this attempt's copy and raise RunError, if another attempt has claimed the store."""
@@ -94,10 +94,10 @@ class Fork:
     def _claim(self) -> None:
         """Mark the store, and remove what an earlier attempt has left there."""
         path = self._new.path
-        if (path / SETTINGS_FILE).exists():
+        if is_present(path / SETTINGS_FILE):
             raise RunError(f"{path} already holds a run; choose another name for the fork")
         path.mkdir(parents=True, exist_ok=True)
-        if not self._marker.exists() and not is_vacant(path):
+        if not is_present(self._marker) and not is_vacant(path):
             raise RunError(f"{path} is not empty; choose another name for the fork")
         write_atomic(self._marker, self._new.run_id.encode())
         remove_run(path, keep=True)

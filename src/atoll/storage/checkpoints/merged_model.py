@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from safetensors import SafetensorError
 
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, is_present
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
@@ -182,14 +182,14 @@ def unused_name(directory: Path, model: MergedModel) -> str:
 
 def _holds_another_model(path: Path, model: MergedModel) -> bool:
     """Return whether `path` holds a different model, which `model` must not overwrite."""
-    if not path.exists():
+    if not is_present(path):
         return False
     try:
         with open_weights(path) as weights:
             metadata = weights.metadata
     except OSError, SafetensorError:
         # Keep a folder from `atoll export --like`, which has a config.json. Anything else is damaged or incomplete.
-        return (path / "config.json").exists()
+        return is_present(path / "config.json")
     if "versions" not in metadata:
         return True
     saved_versions = [Version(*version) for version in json.loads(metadata["versions"])]

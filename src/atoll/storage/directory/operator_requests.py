@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.common.files.atomic_files import create_exclusively, write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_file
 from atoll.common.files.json_files import read_json
 from atoll.errors import RunError
 from atoll.storage.directory.plan_review import close_review, read_review
@@ -77,7 +77,7 @@ def pause_cause(run_dir: Location) -> PauseCause | None:
     _refresh_names(run_dir)
     if read_review(run_dir) is not None:
         return PauseCause.NEW_PLAN
-    return PauseCause.PAUSE if (run_dir / PAUSE_FILE).is_file() else None
+    return PauseCause.PAUSE if has_file(run_dir / PAUSE_FILE) else None
 
 
 def is_paused(run_dir: Location) -> bool:
@@ -91,14 +91,14 @@ def ask_to_note(run_dir: Location, text: str) -> None:
 
 
 def pending_request(run_dir: Location) -> OperatorRequest | None:
-    """Return the pending request, or None. An unreadable one is removed."""
+    """Return the pending request, or None. A damaged one is removed, but one that the store fails to read stays."""
     _refresh_names(run_dir)
     try:
         return read_json(run_dir / REQUEST_FILE, OperatorRequest, REQUEST_BYTES_MAX)
-    except FileNotFoundError, BlockingIOError:  # BlockingIOError: the store is unreachable
-        return None
-    except OSError, msgspec.DecodeError:
+    except PermissionError, msgspec.DecodeError:  # It would block all later requests.
         remove_request(run_dir)
+        return None
+    except OSError:  # There is none, or the store fails, and a later poll finds it.
         return None
 
 

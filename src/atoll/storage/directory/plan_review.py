@@ -10,7 +10,7 @@ import time
 import msgspec
 
 from atoll.common.files.atomic_files import remove_tree, write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_file
 from atoll.common.files.json_files import read_json
 from atoll.protocol.plan import PlanOptions, Proposal
 
@@ -84,7 +84,7 @@ def ask_sites(run: Location, review: Review) -> None:
 def read_asking_review(run: Location) -> Review | None:
     """Return the open review, if it asks the sites. Raises OSError."""
     review = read_review(run)
-    return review if review is not None and _question_file(run, review).is_file() else None
+    return review if review is not None and has_file(_question_file(run, review)) else None
 
 
 def _question_file(run: Location, review: Review) -> Location:

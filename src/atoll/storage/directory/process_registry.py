@@ -101,12 +101,13 @@ def report_listening(run_dir: Location, where: Listening) -> None:
 
 
 def read_listening(run_dir: Location) -> Listening | None:
-    """Return where the run's syncer listens, or listened last; None if it never did."""
+    """Return where the run's syncer listens, or listened last; None if it never did.
+
+    Raises OSError if the store fails, because a guess would change the run's address.
+    """
     try:
         return read_json(run_dir / LISTENING_FILE, Listening)
-    except BlockingIOError:  # the store does not answer, and a guess would change the run's address
-        raise
-    except OSError, msgspec.DecodeError:
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError, msgspec.DecodeError:
         return None
 
 

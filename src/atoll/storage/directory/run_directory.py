@@ -33,7 +33,7 @@ from atoll.common.files.atomic_files import (
     sync_directory,
     write_atomic,
 )
-from atoll.common.files.bucket import Location, local_folder
+from atoll.common.files.bucket import Location, has_folder, is_present, local_folder
 from atoll.common.files.json_files import decode_json
 from atoll.errors import AtollError, RunError
 from atoll.protocol.config import SHARDS_MAX
@@ -142,8 +142,8 @@ class RunDir:
         if after is None:
             after = newest_number(self.path)
         # If the folder of terms has lost its files, the names of the tape's files still show which terms were used.
-        prefixes = [path.name[:10] for path in self.tape.glob("*.jsonl")]
-        if after == 0 and newest_number(self.path) == 0:
+        if after == 0 and newest_number(self.path) == 0 and has_folder(self.tape):
+            prefixes = [path.name[:10] for path in self.tape.iterdir() if path.name.endswith(".jsonl")]
             after = max((int(prefix) for prefix in prefixes if prefix.isdigit()), default=0)
         return take_term(self.path, after + 1, is_command=is_command)
 
@@ -186,14 +186,14 @@ def create_local_folder(path: Location) -> None:
     """Create the run's folder on this machine, and make git ignore all of it. Raises OSError."""
     folder = local_folder(path)
     folder.mkdir(parents=True, exist_ok=True)
-    if not (folder / GITIGNORE_FILE).exists():
+    if not is_present(folder / GITIGNORE_FILE):
         write_atomic(folder / GITIGNORE_FILE, b"*\n")
 
 
 def keeps_contributions(path: Location) -> bool:
     """Return whether the run in `path` has kept contributions so far. In most runs, their folder is empty."""
     folder = path / CONTRIBUTIONS_FOLDER
-    return folder.is_dir() and any(folder.iterdir())
+    return has_folder(folder) and any(folder.iterdir())
 
 
 def _claim(path: Location, settings: Mapping[str, Value]) -> None:
@@ -215,7 +215,7 @@ def remove_run(path: Location, *, keep: bool) -> None:
         path: The run's directory.
         keep: Leave the directory itself, even if it is empty.
     """
-    if not path.is_dir():
+    if not has_folder(path):
         return
     remove_temporary_files(local_folder(path), age_s=0.0)
     for name in RUN_FILES:
@@ -279,7 +279,7 @@ def _refuse_old_run(settings: Mapping[str, Value], path: Location) -> None:
 
 def check_no_unfinished_fork(path: Location) -> None:
     """Raise RunError if a store holds the remains of a fork instead of a run."""
-    if (path / FORK_MARKER).exists() and not (path / SETTINGS_FILE).exists():
+    if is_present(path / FORK_MARKER) and not is_present(path / SETTINGS_FILE):
         raise RunError(f"the fork in {path} is unfinished; wait for its `atoll fork`, or repeat that command")
 
 
@@ -291,7 +291,7 @@ def read_settings(path: Location) -> dict[str, Value]:
         settings = read_toml(file)
     except FileNotFoundError as error:
         check_no_unfinished_fork(path)
-        if not path.exists():
+        if not is_present(path):
             raise RunError(f"directory '{path}' does not exist; give the directory of a run") from error
         raise RunError(
             f"directory {path} holds no run: run.toml is missing; give the directory that was passed to `--run` "
@@ -343,7 +343,7 @@ def read_model_settings(path: Location) -> str:
 
 def owner_of(path: Location) -> str | None:
     """Return the run id of the run in `path`, or None without one."""
-    if not (path / SETTINGS_FILE).exists():
+    if not is_present(path / SETTINGS_FILE):
         return None
     run_id = read_settings(path).get("run_id")
     if not isinstance(run_id, str):

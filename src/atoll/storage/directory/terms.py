@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.common.files.atomic_files import create_exclusively, write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_file
 from atoll.common.files.json_files import decode_json
 from atoll.errors import FencedError
 
@@ -59,7 +59,7 @@ def newest_number(run: Location, known: int = 0) -> int:
     `known` is a term that exists, or 0. Terms have no gaps, so it is the highest if its successor is missing. A bucket
     charges far less for that lookup than for a listing.
     """
-    if known and not isinstance(run, Path) and not _file(run, known + 1).is_file():
+    if known and not isinstance(run, Path) and not has_file(_file(run, known + 1)):
         return known
     names = [path.name for path in (run / TERMS_FOLDER).iterdir()]
     return max((int(name) for name in names if TERM_NAME.fullmatch(name)), default=0)

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.common.files.atomic_files import write_all
-from atoll.common.files.bucket import BucketPath, Location
+from atoll.common.files.bucket import BucketPath, Location, is_present
 from atoll.common.files.json_files import decode_json
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.eval_faults import EvalFault
@@ -59,7 +59,7 @@ def append_eval(run_dir: Location, outcome: EvalLine | EvalFault | ResetLine) ->
     path = run_dir / NAME
     data = msgspec.json.encode(line) + b"\n"
     if isinstance(path, BucketPath):
-        size_bytes = path.stat().st_size if path.exists() else 0
+        size_bytes = path.stat().st_size if is_present(path) else 0
         path.write_segment(size_bytes, data)
     else:
         _append_to_file(path, data)
@@ -90,7 +90,7 @@ class EvalLog:
 
     def read(self) -> list[EvalLine]:
         """Return the results in the order of their slots. Damaged lines are skipped: no run may depend on this file."""
-        if self._path.exists() and self._path.stat().st_size > self._offset_bytes:
+        if is_present(self._path) and self._path.stat().st_size > self._offset_bytes:
             with self._path.open("rb") as file:
                 file.seek(self._offset_bytes)
                 while line := file.readline(LINE_BYTES_MAX):

@@ -55,9 +55,12 @@ def final_model_of(run: Location) -> Location | None:
 
 
 def saved_versions(directory: Location) -> tuple[Version, ...]:
-    """Return the version of each fragment that `export_model` wrote; empty if its manifest is missing or damaged."""
+    """Return the version of each fragment that `export_model` wrote; empty if its manifest is missing or damaged.
+
+    Raises OSError if the store fails.
+    """
     try:
         rows = read_json(directory / "manifest.json", dict)["fragments"]
         return tuple(Version(*row["version"]) for row in rows)
-    except OSError, msgspec.DecodeError, KeyError, TypeError:
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError, msgspec.DecodeError, KeyError, TypeError:
         return ()

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from atoll.common.files.atomic_files import link_or_copy, remove_tree, replacing, sync_directory, write_large
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_folder, is_present
 from atoll.storage.models.tensor_file import HEADER_BYTES, TensorEntry, TensorFile
 from atoll.storage.models.weight_files import INDEX_FILE, MODEL_FILE, NUMBERED_FILE, TENSOR_COUNT_KEY, files_of
 from atoll.tensors.hashing import file_digest
@@ -103,7 +103,7 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
 
 def copy_model(source: Path, file: Location) -> None:
     """Replace the model `file` with a file or folder that `writing_model` wrote, by hard links where possible."""
-    is_split = source.is_dir()
+    is_split = has_folder(source)
     numbered_names = [path.name for path in files_of(source)] if is_split else []
     with _replacing_model(file, numbered_names) as temporary_paths:
         for name, temporary_path in temporary_paths.items():
@@ -122,10 +122,10 @@ def remove_model(file: Location) -> None:
 
 def find_model(file: Location) -> Location | None:
     """Return the file or folder that holds the model `file`; None if there is no complete one."""
-    if file.exists():
+    if is_present(file):
         return file
     folder = _folder_of(file)
-    return folder if (folder / INDEX_FILE).exists() else None
+    return folder if is_present(folder / INDEX_FILE) else None
 
 
 def _folder_of(file: Location) -> Location:
@@ -185,7 +185,7 @@ def _replacing_model(file: Location, numbered_names: Sequence[str]) -> Iterator[
             _remove_numbered(folder)
             file.unlink(missing_ok=True)
             sync_directory(file.parent)
-    if not numbered_names and (folder / INDEX_FILE).exists():  # The new file replaces an older split model.
+    if not numbered_names and is_present(folder / INDEX_FILE):  # The new file replaces an older split model.
         _remove_numbered(folder)
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 from safetensors import safe_open
 
+from atoll.common.files.bucket import has_folder, is_present
 from atoll.common.files.json_files import read_json
 from atoll.errors import LayoutError
 
@@ -128,11 +129,11 @@ def open_weights(path: Path, framework: str = "numpy") -> Iterator[WeightFiles]:
 
 def files_of(path: Path) -> list[Path]:
     """Return the safetensors files of a model. Raises OSError if a folder does not hold one complete model."""
-    if not path.is_dir():
+    if not has_folder(path):
         return [path]
-    if (path / MODEL_FILE).exists():  # Transformers prefers it too, and may leave an old index beside it.
+    if is_present(path / MODEL_FILE):  # Transformers prefers it too, and may leave an old index beside it.
         return [path / MODEL_FILE]
-    if (path / INDEX_FILE).exists():
+    if is_present(path / INDEX_FILE):
         return _files_in_index(path / INDEX_FILE)
     indexes = list(path.glob("*.safetensors.index.json"))
     if len(indexes) == 1:
@@ -151,6 +152,6 @@ def _files_in_index(index: Path) -> list[Path]:
         raise OSError(f"{index.name} is damaged; copy the whole folder again") from error
     names = sorted(set(weight_map.values()))
     for name in names:
-        if not (index.parent / name).exists():
+        if not is_present(index.parent / name):
             raise OSError(f"{name} is missing; copy the whole folder again")
     return [index.parent / name for name in names]

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, get_args
 import msgspec
 
 from atoll.common.files.atomic_files import QUIET_S, is_locked, sync_directory, try_lock, write_all, write_atomic
-from atoll.common.files.bucket import BucketPath, Location, local_folder
+from atoll.common.files.bucket import BucketPath, Location, is_present, local_folder
 from atoll.common.files.json_files import decode_json
 from atoll.common.limits import COUNT_MAX
 from atoll.common.version import __version__
@@ -331,7 +331,7 @@ def lock_of(folder: Location) -> Path | None:
     if newest is None:
         return None
     local_file = local_folder(newest)
-    return local_file if local_file.exists() else None
+    return local_file if is_present(local_file) else None
 
 
 def _last_activity_s(folder: Location) -> float:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
-from atoll.common.files.bucket import BucketPath, Location
+from atoll.common.files.bucket import BucketPath, Location, is_present
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
@@ -150,7 +150,7 @@ class Bootstrap:
         self.limits = check_filesystem(path) if isinstance(path, Path) else []
         if isinstance(path, BucketPath) and self.resumed is None:  # A run that has begun reports it, and trains on.
             check_deletion(path)
-        if self.rundir.tape.exists() and not self._options.resume and self._options.after_term is None:
+        if is_present(self.rundir.tape) and not self._options.resume and self._options.after_term is None:
             raise RunError(f"directory {path} already holds a run; choose another")
         paused = is_closed(self.rundir.tape)
         # Take the term before reading the tape, so that the previous syncer cannot commit a line that we miss (R13).

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from atoll.common.files.atomic_files import write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, is_present
 from atoll.errors import RunError
 from atoll.protocol.config import Length
 from atoll.storage.directory.run_directory import OPTIONS_FILE, SETTINGS_BYTES_MAX, check_file, layout_file
@@ -54,7 +54,7 @@ def given_options(options: RunOptions) -> dict[str, Any]:
 
 
 def _has_begun(run: Location) -> bool:
-    return layout_file(run).exists()
+    return is_present(layout_file(run))
 
 
 def _read_options(run: Location) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, is_present
 from atoll.common.host.cores import usable_cores
 from atoll.common.options import advanced, option, required
 from atoll.common.script_events import has_launcher
@@ -187,7 +187,7 @@ def _publish_address(options: SyncerCommand, listening: Listening, address: str,
     """Write the files through which learners and other commands find this syncer, and return the ticket."""
     if not has_launcher():  # `atoll run` has stored the options as the user gave them.
         store_options(options, options.run)
-    if (options.run / KEY_FILE).exists() and not is_ticket_over(options.run):  # It may have been revoked meanwhile.
+    if is_present(options.run / KEY_FILE) and not is_ticket_over(options.run):  # It may have been revoked meanwhile.
         credentials = credentials._replace(token=credentials_of(options.run).token)
     ticket = write_ticket(options.run, listening.run_id, address, credentials)
     report_listening(options.run, replace(listening, address=given_address(options, options.run)))

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable
 
 from atoll.common.files.atomic_files import is_vacant
-from atoll.common.files.bucket import BucketPath, Location, local_folder
+from atoll.common.files.bucket import BucketPath, Location, has_folder, is_present, local_folder
 from atoll.common.host.disk_space import temporary_folder
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.channel import parse_address
@@ -131,7 +131,7 @@ def free_port(host: str) -> int:
 def check_run_dir(path: Location) -> None:
     """Raise RunError if `path` is neither new nor an empty directory, or has a name that safetensors cannot open."""
     if isinstance(path, BucketPath):
-        if path.exists():
+        if is_present(path):
             check_no_unfinished_fork(path)
             raise RunError(f"{path} holds other data; choose a new path in the bucket with --run")
         return
@@ -140,15 +140,15 @@ def check_run_dir(path: Location) -> None:
     except UnicodeError:
         raise RunError(f"run directory {str(path)!r} has a name that is not UTF-8; choose another with --run") from None
     try:
-        if path.exists() and (not path.is_dir() or not is_vacant(path)):
-            if not (path / "run.toml").exists():
+        if is_present(path) and (not has_folder(path) or not is_vacant(path)):
+            if not is_present(path / "run.toml"):
                 check_no_unfinished_fork(path)
-                if (path / "layout.json").exists():
+                if is_present(path / "layout.json"):
                     raise RunError(f"run {path} has lost its run.toml; restore that file from a copy")
                 raise RunError(f"run directory {str(path)!r} is not an empty directory; choose another with --run")
             raise RunError(f"run directory {str(path)!r} already holds a run; choose another with --run")
-        parent = next(ancestor for ancestor in path.absolute().parents if ancestor.exists())
-        if not parent.is_dir():
+        parent = next(ancestor for ancestor in path.absolute().parents if is_present(ancestor))
+        if not has_folder(parent):
             raise RunError(f"run directory {str(path)!r} cannot be created: {str(parent)!r} is a file; choose another")
     except OSError as error:
         raise RunError(f"run directory {str(path)!r} cannot be used ({error.strerror}); choose another") from error

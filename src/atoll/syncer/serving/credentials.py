@@ -158,7 +158,7 @@ def expire_ticket(run_dir: Location) -> None:
 
 def identity_of(run_dir: Location) -> Identity:
     """Return the syncer's identity, even after the run's end."""
-    if is_over(run_dir) and (run_dir / EXPIRED_TICKET_FILE).is_file():
+    if is_over(run_dir) and has_file(run_dir / EXPIRED_TICKET_FILE):
         access = ticket_in(run_dir / EXPIRED_TICKET_FILE).access
         owner_digest = access.token
         if not access.tls:

@@ -26,7 +26,7 @@ from atoll.protocol.bulk_messages import OBSERVED, Observed, ObserveQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.messages import RefusalKind
-from atoll.protocol.ticket import Access, is_over
+from atoll.protocol.ticket import Access, is_known_to_be_over
 from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.syncer.memory_budget import check_memory
@@ -110,7 +110,7 @@ class _ExtraMachine:
                 await self._run_workers(await self._observe())
                 return 0
             except SyncerGoneError as error:
-                if await asyncio.to_thread(is_over, self._options.run_dir):
+                if await asyncio.to_thread(is_known_to_be_over, self._options.run_dir):
                     return 0
                 self._check_may_wait(error)
                 notice.show(f"waiting for the syncer at {self._options.syncer.address} ({error})")

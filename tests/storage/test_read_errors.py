@@ -1,0 +1,124 @@
+"""A file that the store fails to read does not count as missing."""
+
+import errno
+import io
+import os
+import shutil
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from atoll.cli.main import main
+from atoll.control.stored_run import StoredRun
+from atoll.protocol.ticket import TICKET_FILE, is_known_to_be_over, is_over
+from atoll.storage.directory import operator_requests, plan_review
+from atoll.storage.directory.process_registry import LISTENING_FILE, read_listening
+from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, keeps_contributions, owner_of
+from atoll.storage.logs.evaluations import EvalLog
+from atoll.storage.models.final_model import final_model_of, saved_versions
+from atoll.syncer.service.first_options import with_stored_options
+from atoll.syncer.service.run_options import RunOptions
+from atoll.syncer.serving.credentials import credentials_of, expire_ticket, identity_of, write_ticket
+
+STORED = Path(__file__).parents[1] / "stored_runs/0.11"
+
+
+@contextmanager
+def failing(file: Path):
+    """Let every look at this file or folder fail, as on a disk or an NFS mount with errors."""
+
+    def break_call(call):
+        def broken(path, *arguments, **options):
+            if isinstance(path, str | Path) and os.path.abspath(path) == os.path.abspath(file):
+                raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+            return call(path, *arguments, **options)
+
+        return broken
+
+    with ExitStack() as stack:
+        for module, name in (os, "stat"), (os, "scandir"), (io, "open"):
+            stack.enter_context(patch.object(module, name, break_call(getattr(module, name))))
+        yield
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    run = Path(shutil.copytree(STORED / "paused/run", "run"))
+    write_ticket(run, owner_of(run), "127.0.0.1:7700", credentials_of(run))
+    operator_requests.begin_pause(run)
+    return run
+
+
+def files_of(run: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
+
+
+QUESTIONS = {
+    "run.toml": owner_of,
+    "paused": operator_requests.is_paused,
+    "layout.json": lambda run: with_stored_options(RunOptions(), run),
+    "contributions": keeps_contributions,
+    "evals.jsonl": lambda run: EvalLog(run).read(),
+    "model/model.safetensors": final_model_of,
+    "model/manifest.json": lambda run: saved_versions(run / "model"),
+    TICKET_FILE: is_over,
+    LISTENING_FILE: read_listening,
+}
+
+
+@pytest.mark.parametrize("name", QUESTIONS)
+def test_a_question_about_the_run__has_no_answer(run: Path, name: str) -> None:
+    with failing(run / name), pytest.raises(OSError, match="Input/output"):
+        QUESTIONS[name](run)
+
+
+@pytest.mark.parametrize("name", [".", TICKET_FILE, EXPIRED_TICKET_FILE, KEY_FILE])
+def test_a_finished_run__gets_no_other_identity(run: Path, name: str) -> None:
+    expire_ticket(run)
+    with failing(run / name), pytest.raises(OSError, match="Input/output"):
+        identity_of(run)
+
+
+def test_a_site__keeps_waiting(run: Path) -> None:
+    expire_ticket(run)
+    with failing(run / TICKET_FILE):
+        assert not is_known_to_be_over(run)
+    assert is_known_to_be_over(run)
+
+
+def test_a_request_to_stop__is_not_dropped(run: Path) -> None:
+    operator_requests.ask_to_stop(run)
+    with failing(run / operator_requests.REQUEST_FILE):
+        assert operator_requests.pending_request(run) is None
+    assert operator_requests.pending_request(run).stop
+
+
+def test_a_review__does_not_stop_asking(run: Path) -> None:
+    review = plan_review.Review("first", StoredRun(run).plan().options_with(plan_review.PlanOptions()))
+    plan_review.open_review(run, review)
+    plan_review.ask_sites(run, review)
+    with failing(run / "review/first.asks"), pytest.raises(OSError, match="Input/output"):
+        plan_review.read_asking_review(run)
+
+
+def test_a_fork__does_not_overwrite_a_run(run: Path, capsys) -> None:
+    fork = Path("fork")
+    assert main(["fork", "run", "fork"]) == 0
+    (fork / "unfinished-fork").write_text("the command was killed after it had committed the fork")
+    before = files_of(fork)
+    with failing(fork / "run.toml"):
+        assert main(["fork", "run", "fork"]) == 2
+    assert files_of(fork) == before
+    assert "Input/output error" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["resume run", "stop run", "syncer --run run --listen 127.0.0.1:0"])
+def test_a_command__names_the_error__and_changes_nothing(run: Path, capsys, command: str) -> None:
+    before = files_of(run)
+    with failing(run / "run.toml"):
+        assert main(command.split()) == 2
+    assert files_of(run) == before
+    assert "Input/output error" in capsys.readouterr().err
