@@ -47,6 +47,8 @@ def _attendance_of(view: RunView, name: str, session: SessionView) -> Attendance
         is_planned = has_finished or session.is_end_confirmed or view.history.reason_of(name).code in PLANNED_ENDS
         is_long_ago = view.phase.has_syncer and view.age_s(departure.start_ns) > EXPECTED_BACK_S
         return Attendance.EXCUSED if is_planned or is_long_ago else Attendance.ABSENT
+    if session.is_ready and not session.steps:  # It may validate first. If that lasts, it becomes idle.
+        return Attendance.TAKES_PART
     if session.is_ready:
         is_late = unmerged_slots(view, session) >= UNMERGED_ROUNDS * view.fragments
         return Attendance.UNMERGED if is_late and not view.alerts.has_shard_outage else Attendance.TAKES_PART
@@ -61,8 +63,8 @@ def _attendance_of(view: RunView, name: str, session: SessionView) -> Attendance
 
 
 def unmerged_slots(view: RunView, session: SessionView) -> int:
-    """Return the number of slots since the session's last merge, or since it became ready."""
-    since_slot = max(session.outcomes.last_merged_slot, session.ready_since_slot)
+    """Return the number of slots since the session's last merge, or since it began to train."""
+    since_slot = max(session.outcomes.last_merged_slot, session.ready_since_slot, session.first_steps_slot)
     return max(0, view.progress.closed_slot - since_slot)
 
 

@@ -75,7 +75,9 @@ def _merges_by_name(recent: SlotWindow) -> defaultdict[str, list[tuple[SlotRow, 
 
 
 def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | None:
-    """Return when a session became ready, or None if it is not ready. After training, its last state counts."""
+    """Return since when a session has trained, or None if it does not train. After training, its last state counts."""
+    if not session.speed.step_ns and session.end is None:  # A script may validate before its first step.
+        return None
     if not session.is_ready and not session.has_ended_well:
         return None
     spans = view.history.spans.get(name, [])
@@ -83,7 +85,8 @@ def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | 
     if drain_ns is not None:
         spans = [span for span in spans if span.start_ns <= drain_ns]
     if spans and spans[-1].state is ObservedState.READY:
-        return max(spans[-1].start_ns, view.alerts.unblocked_ns)  # An outage of the run is not its fault.
+        # An outage of the run is not its fault.
+        return max(spans[-1].start_ns, session.speed.first_steps_ns, view.alerts.unblocked_ns)
     return None
 
 
@@ -95,10 +98,11 @@ def _find_cause(
     slot_ns = 0.0 if recent.slot_ns is None else recent.slot_ns
     round_ns = slot_ns * view.fragments
     round_text = f"the whole model is merged every {_format_time(round_ns)}"
-    if not session.speed.step_ns:
+    step_ns = session.speed.unpaused_step_ns
+    if not step_ns:
         return "slow steps", f"it has made too few to time them, and {round_text}; {SLOW_STEPS_REMEDY}"
-    if session.speed.step_ns > ROUND_SHARE_MAX * round_ns:
-        step_text = f"a step takes {_format_time(session.speed.step_ns)}"
+    if step_ns > ROUND_SHARE_MAX * round_ns:
+        step_text = f"a step takes {_format_time(step_ns)}"
         return "slow steps", f"{step_text}, and {round_text}; {SLOW_STEPS_REMEDY}"
     merge_ns = fmean(row.settled_ns - row.closed_ns - row.collect_ns for row in recent.rows)
     if merge_ns > ROUND_SHARE_MAX * round_ns or round_ns < SHORT_ROUND_NS:

@@ -411,6 +411,8 @@ class RunView:
         timeout_ns = self.config.liveness_timeout_ns if self.config is not None else 0
         new_steps = line.steps - session.steps
         new_tokens = line.tokens - session.tokens
+        if not session.steps:
+            session.first_steps_slot = self.progress.closed_slot
         trained_ns = session.speed.add_report(line.now_ns, new_steps, new_tokens, timeout_ns)
         if line.delay is not None:
             session.delay = line.delay

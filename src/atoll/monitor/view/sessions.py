@@ -12,6 +12,7 @@ NEWEST_REPORT_WEIGHT = 0.3
 PAUSE_STEPS_MAX = 4
 """A step counts as training time for at most this many times the mean step time, or for the liveness timeout if that
 is longer. The rest is a pause."""
+RECENT_REPORTS = 3
 SOURCES_MAX = 1024
 
 
@@ -23,9 +24,17 @@ class SessionSpeed:
     """Moving average of the step time; 0 before the second report."""
     tokens_per_s: float = 0.0
     """Moving average of the throughput."""
+    first_steps_ns: int = 0
+    """Time of the first report with steps. Until then, the script may have validated or compiled."""
+    _recent_steps_ns: list[float] = field(default_factory=list)
     _last_step_ns: int | None = None
     _training_ns: int = 0
     _training_steps: int = 0
+
+    @property
+    def unpaused_step_ns(self) -> float:
+        """The shortest step time in the newest reports, because the others may include a validation."""
+        return min(self._recent_steps_ns, default=self.step_ns)
 
     def add_report(self, now_ns: int, new_steps: int, new_tokens: int, liveness_timeout_ns: int) -> int | None:
         """Update the speed. Return for how long the session has trained up to this report; None without a step."""
@@ -36,6 +45,8 @@ class SessionSpeed:
             return None
         span_ns = now_ns - self._last_step_ns
         self._last_step_ns = now_ns
+        if not self._training_steps:
+            self.first_steps_ns = now_ns
         if span_ns > 0:
             self._update_averages(span_ns, new_steps, new_tokens)
         if self._training_steps:
@@ -46,7 +57,10 @@ class SessionSpeed:
         return span_ns
 
     def _update_averages(self, span_ns: int, steps: int, tokens: int) -> None:
-        weight = NEWEST_REPORT_WEIGHT if self.step_ns else 1.0
+        # The second report replaces the first, which may include a validation or a compilation.
+        weight = NEWEST_REPORT_WEIGHT if len(self._recent_steps_ns) > 1 else 1.0
+        self._recent_steps_ns.append(span_ns / steps)
+        del self._recent_steps_ns[:-RECENT_REPORTS]
         self.step_ns += weight * (span_ns / steps - self.step_ns)
         self.tokens_per_s += weight * (tokens / span_ns * 1e9 - self.tokens_per_s)
 
@@ -112,6 +126,8 @@ class SessionView:
     state: ObservedState = ObservedState.JOINING
     ready_since_slot: int = 0
     """Newest closed slot when the session became ready."""
+    first_steps_slot: int = 0
+    """Newest closed slot when the session reported its first steps."""
     steps: int = 0
     tokens: int = 0
     loss_sum: float = 0.0
