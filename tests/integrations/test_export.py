@@ -15,6 +15,13 @@ from transformers import (
     AutoTokenizer,
     BartConfig,
     BartForConditionalGeneration,
+    BertConfig,
+    BertForMaskedLM,
+    BertForPreTraining,
+    BertForSequenceClassification,
+    BertLMHeadModel,
+    BertModel,
+    GenerationConfig,
     MixtralConfig,
     MixtralForCausalLM,
     PreTrainedModel,
@@ -90,6 +97,68 @@ def test_models_with_tied_or_renamed_tensors(build, tmp_path: Path) -> None:
     build(0).save_pretrained(tmp_path / "like")
     assert export(build(1), tmp_path) == 0
     assert_exported(build(1), tmp_path)
+
+
+def tiny_bert(kind: type[PreTrainedModel], **settings: object) -> PreTrainedModel:
+    sizes = {"hidden_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 4}
+    return kind(BertConfig(**sizes, vocab_size=8, max_position_embeddings=8, **settings))
+
+
+FROM_SCRATCH = {
+    "gpt2": tiny_gpt2,
+    "bart": tiny_bart,
+    "vit": tiny_vit,
+    "mixtral": small_mixtral,
+    "masked": lambda: tiny_bert(BertForMaskedLM),
+    "causal": lambda: tiny_bert(BertLMHeadModel, is_decoder=True),
+    "two heads": lambda: tiny_bert(BertForPreTraining),
+    "no head": lambda: tiny_bert(BertModel),
+    "classifier": lambda: tiny_bert(BertForSequenceClassification, num_labels=3),
+}
+
+
+@pytest.mark.parametrize("names_class", [False, True])
+@pytest.mark.parametrize("kind", FROM_SCRATCH)
+def test_a_config_without_weights__is_enough(kind: str, names_class: bool, tmp_path: Path) -> None:
+    model = FROM_SCRATCH[kind]()
+    model.config.architectures = [type(model).__name__] if names_class else None
+    model.config.save_pretrained(tmp_path / "like")
+    assert export(model, tmp_path) == 0
+    assert_exported(model, tmp_path)
+    assert type(model.config).from_pretrained(tmp_path / "out").architectures == [type(model).__name__]
+
+
+def test_a_config_without_weights__keeps_its_settings_for_generation(tmp_path: Path) -> None:
+    model = tiny_gpt2()
+    model.config.save_pretrained(tmp_path / "like")
+    GenerationConfig(max_length=7).save_pretrained(tmp_path / "like")
+    assert export(model, tmp_path) == 0
+    assert GenerationConfig.from_pretrained(tmp_path / "out").max_length == 7
+
+
+def test_a_config_without_weights__gives_no_random_tensor(tmp_path: Path, capsys) -> None:
+    model = tiny_bert(BertForMaskedLM, architectures=["BertForMaskedLM"])
+    model.config.save_pretrained(tmp_path / "like")
+    del model.bert.embeddings.position_embeddings
+    assert export(model, tmp_path) == 2
+    assert "has no weights, and the run has no values for 1 tensor" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(
+    ("trained", "hidden_size", "text"),
+    [
+        (BertForSequenceClassification, 4, "BertForMultipleChoice or BertForSequenceClassification"),
+        (BertForMaskedLM, 8, "is not the model that the run trained"),
+    ],
+    ids=["two classes fit", "none fits"],
+)
+def test_a_class__is_not_guessed(trained: type, hidden_size: int, text: str, tmp_path: Path, capsys) -> None:
+    model = tiny_bert(trained, num_labels=1)
+    model.config.hidden_size = hidden_size
+    model.config.save_pretrained(tmp_path / "like")
+    assert export(model, tmp_path) == 2
+    assert text in capsys.readouterr().err
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -16,10 +16,12 @@ from safetensors import SafetensorError
 from atoll.common.stdio import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
+from atoll.export.from_config import empty_model, lacks_weights, model_class
 from atoll.plan.model_settings import RECIPE, export_conflict, program_hint
 from atoll.plugin.converters import Converter, converter_for
 from atoll.plugin.program import tokenizer_settings
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
+from atoll.storage.models.weight_files import WeightFiles
 
 SKIPPED_FILES = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
 """Files of a model folder that are not copied."""
@@ -108,7 +110,7 @@ def load_merged_model(file: Path, like: str, template: Path) -> Any:
     with reading(file) as weights:
         names = weights.names()
         try:
-            model = _build_model(like, template, names)
+            model = _build_model(like, template, weights)
             trained = _trained_part(model, names)
             untrained = map_tensors(trained, weights, _inner_names(names, trained), file)
             if not hasattr(model, "peft_config"):
@@ -121,11 +123,21 @@ def load_merged_model(file: Path, like: str, template: Path) -> Any:
         difference = _other_setting(weights.metadata.get("settings", ""), trained, names, template)
     if difference is not None:
         raise ConfigError(f"like={like!r} is not the model that the run trained: {difference}; {SAME_SETTINGS}")
-    if untrained and not hasattr(model, "peft_config"):  # an adapter's folder omits the base model anyway
-        warn(
-            f"the run did not train {count(len(untrained), 'tensor')} such as {untrained[0]!r}, which come from {like}"
-        )
+    if not hasattr(model, "peft_config"):  # an adapter's folder omits the base model anyway
+        _check_untrained(like, untrained, lacks_head=trained is not model)
     return model
+
+
+def _check_untrained(like: str, untrained: Sequence[str], *, lacks_head: bool) -> None:
+    """Warn of tensors that come from `like` instead of the run. Raises ConfigError if it has no values for them."""
+    tensors = f"{count(len(untrained), 'tensor')} such as {untrained[0]!r}" if untrained else "the model's head"
+    if (untrained or lacks_head) and lacks_weights(like):
+        raise ConfigError(
+            f"like={like!r} has no weights, and the run has no values for {tensors}; give a folder with a whole "
+            "model, such as a learner's output folder"
+        )
+    if untrained:
+        warn(f"the run did not train {tensors}, which come from {like}")
 
 
 def _other_setting(trained_settings: str, model: Any, names: Sequence[str], template: Path) -> str | None:
@@ -167,28 +179,40 @@ def _remedy_for(names: Sequence[str], hint: str | None) -> str:
     return f"Atoll has no converter for {hint}; export without --like (docs/guide/programs.md#use-the-model)"
 
 
-def _build_model(like: str, template: Path, names: Sequence[str]) -> Any:
+def _build_model(like: str, template: Path, weights: WeightFiles) -> Any:
     """Return the model `like`. Its `save_pretrained` is needed, because that may rename tensors."""
     # The tensors of a Sentence Transformer have names such as "0.auto_model.embeddings.weight".
-    is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in names)
+    is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in weights.names())
     if is_numbered:
         return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
     if (template / "adapter_config.json").exists():
         return _with_adapter(like)
-    return _transformer(like)
+    config = _config_of(like)
+    kind = model_class(config, partial(_has_same_tensors, weights))
+    return empty_model(kind, config, template) if lacks_weights(like) else kind.from_pretrained(like)
 
 
-def _transformer(like: str) -> Any:
+def _config_of(like: str) -> Any:
     import transformers
 
-    classes = transformers.AutoConfig.from_pretrained(like, trust_remote_code=False).architectures or ["None"]
-    return getattr(transformers, classes[0]).from_pretrained(like)
+    return transformers.AutoConfig.from_pretrained(like, trust_remote_code=False)
+
+
+def _has_same_tensors(weights: WeightFiles, model: Any) -> bool:
+    """Return whether the files hold exactly this model. They have a tied tensor under only one of its names."""
+    tensors = model.state_dict(keep_vars=True)
+    names = weights.names()
+    if any(name not in tensors or tensors[name].shape != weights.shape(name) for name in names):
+        return False
+    return {id(tensors[name]) for name in names} == set(map(id, tensors.values()))
 
 
 def _with_adapter(like: str) -> Any:
     peft = import_module("peft")
     config = peft.PeftConfig.from_pretrained(like)
-    model = peft.get_peft_model(_transformer(config.base_model_name_or_path), config)
+    base = config.base_model_name_or_path
+    kind = model_class(_config_of(base), fits=lambda _: False)  # An adapter's tensors do not show its base's class.
+    model = peft.get_peft_model(kind.from_pretrained(base), config)
     # Only what the adapter's folder holds needs fp32. That may include embeddings and biases of the base.
     saved_addresses = {tensor.data_ptr() for tensor in peft.get_peft_model_state_dict(model).values()}
     for tensor in model.state_dict(keep_vars=True).values():
