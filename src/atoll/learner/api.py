@@ -117,7 +117,8 @@ class BaseLearner:
     def recipe_step(self) -> int:
         """Position of the run in the recipe's steps, from 0, for schedules. It follows `progress`.
 
-        A slow site skips some values, and a fast one repeats them. It reaches the recipe's length only at the end.
+        A slow site skips some values, and a fast one repeats them. It reaches the recipe's length only at the end. So
+        it counts nothing: use `checkpoint_step` for `step % N`, and `steps` to correct a moving average for its start.
 
         Raises:
             ConfigError: The recipe's length in steps is unknown.
