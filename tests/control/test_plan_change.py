@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.control.plan_change import PlanChange, plan_of_site
+from atoll.control.plan_change import PlanChange, group_by_rates, plan_of_site
 from atoll.errors import ConfigError
 from atoll.plan.proposals import plan_conflict, plan_of
 from atoll.plan.stages import Position, next_plan
@@ -81,3 +81,9 @@ def test_another_batch_in_an_option__keeps_the_tokens__and_admits_unchanged_conf
     plan = change_at_half(PlanOptions(batch_tokens=128), PlanOptions(batch_tokens=64)).without_sites()
     assert plan.length.tokens == 6400
     assert plan_conflict(plan, FIRST._replace(batch_tokens=128)) is None
+
+
+def test_sites__are_grouped_by_all_their_learning_rates() -> None:
+    in_fp32 = 0.20000000298023224
+    rates = {"a": (0.08, 0.2), "b": (0.2, 0.32), "c": (0.08, in_fp32), "d": (0.02, 0.2), "unknown": ()}
+    assert list(map(str, group_by_rates(rates))) == ["a, c: 0.08, 0.2", "b: 0.2, 0.32", "d: 0.02, 0.2"]

@@ -141,6 +141,47 @@ def test_two_sites__double_their_batch__while_a_third_has_an_old_config(start_sy
     assert summary["recipe"]["trained_tokens"] == pytest.approx(200 * 48, rel=0.05)
 
 
+@pytest.mark.slow
+def test_a_site_with_an_old_learning_rate__is_shown_before_the_commit(start_syncer, start_sites, start_atoll):
+    start_syncer(sites=2)
+    sites = start_sites("ab")
+    wait_for(lambda: list(Path("a").rglob("state")), "a checkpoint with the old rate")
+    Path("a.config").write_text(f"{FIRST} 0.005")
+    refusal = output_of(start_atoll(*NEW_RECIPE, "--yes"), code=2)
+    assert "  a: 0.005\n  b: 0.02\n" in refusal
+    assert "learning rates differ; correct the configs" in refusal
+    assert "The plan is unchanged" in refusal
+
+    wait_for_step("a", sites["a"], rows=8)
+    assert "learning rates differ, and each site" in output_of(answer("n"), code=2)
+
+    wait_for_step("a", sites["a"], rows=8)
+    Path("b.config").write_text(f"{FIRST} 0.005")
+    assert "  a, b: 0.005\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edited", ["200 32 0.005", "400 16 0.005"], ids=["another batch", "only another rate"])
+def test_a_recipe_in_flags__changes_after_a_restart_with_new_flags(start_atoll, tmp_path, monkeypatch, edited) -> None:
+    def start_site(flags: str):
+        options = ("--run", "run", "--listen", "127.0.0.1:0", *FAST)
+        return start_atoll("run", *options, "--", *LOOP, "a", *flags.split())
+
+    monkeypatch.chdir(tmp_path)
+    Path("hold").write_text("0")
+    first = start_site(FIRST)
+    wait_for(lambda: list(Path("a").rglob("state")), "a checkpoint with the old rate", of=first)
+    first.send_signal(signal.SIGINT)
+    first.communicate(timeout=150)
+    second = start_site(edited)
+    wait_for(StoredRun(Path("run")).has_syncer, "the syncer", of=second)
+    assert "  l1: 0.005\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
+    Path("hold").unlink()
+    output_of(second)
+    last = steps_in(Path("a"))[-1]
+    assert (len(last["rows"]), last["decay"]) == (int(edited.split()[1]), 0.005)
+
+
 def test_site_without_a_launcher__proposes_when_it_is_restarted_by_hand(start_syncer, start_python, capsys) -> None:
     def start_site(recipe: str):
         return start_python(*LOOP[1:], "a", *recipe.split(), ATOLL_JOIN="./run", ATOLL_NAME="a")

@@ -25,7 +25,8 @@ class Resume:
 
     To change the batch, length, schedule, optimizer, sequence length or RoPE, edit the sites' configs, and then give
     --new-recipe. The sites restart, and this command shows what they now propose. Once you confirm that, the run
-    continues at the same number of tokens. `atoll rollback` undoes a change.
+    continues at the same number of tokens. If the recipe is in a script's flags, first restart each site's `atoll run`
+    with the new flags. `atoll rollback` undoes a change.
     """
 
     run: Location = argument("Directory or bucket of the run.")

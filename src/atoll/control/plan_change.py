@@ -1,6 +1,6 @@
 """Compares the sites' proposals for a run's next plan, for `atoll resume --new-recipe`. Pure."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -66,6 +66,27 @@ class PlanChange:
     def _checked(self, plan: Plan) -> Plan:
         self.position.check_can_continue(plan, is_adopted=self.is_adopted)
         return plan
+
+
+class SiteRates(NamedTuple):
+    """The learning rates in one config, and the sites that have them."""
+
+    sites: tuple[str, ...]
+    rates: str
+
+    def __str__(self) -> str:
+        return f"{', '.join(self.sites)}: {self.rates}"
+
+
+def group_by_rates(rates_by_site: Mapping[str, Sequence[float]]) -> list[SiteRates]:
+    """Return one entry for each group of sites that agree. Sites whose rates are unknown are left out."""
+    groups: dict[str, tuple[str, ...]] = {}
+    for site, rates in rates_by_site.items():
+        # Rounding makes a rate in an fp32 tensor equal to the same rate as a Python number.
+        text = ", ".join(dict.fromkeys(f"{rate:.5g}" for rate in rates))
+        if text:
+            groups[text] = (*groups.get(text, ()), site)
+    return [SiteRates(sites, text) for text, sites in groups.items()]
 
 
 def plan_of_site(candidates: list[Candidate], site: str) -> Plan:

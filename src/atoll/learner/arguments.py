@@ -117,6 +117,8 @@ class OptimizerTraits(NamedTuple):
     scales_decay: bool = True
     translation_problem: str | None = None
     """Why they cannot follow the translation of a recipe, with the remedy."""
+    learning_rates: tuple[float, ...] = ()
+    """The value for `Hello.learning_rates`."""
 
 
 SCRIPT_OPTIMIZER = OptimizerTraits()

@@ -187,6 +187,7 @@ def prepare_join(
         resumed_step=arguments.resumed_step,
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
+        learning_rates=optimizer.learning_rates,
     )
     logs = SessionLogs(step_log_folder, setup.name)
     timeout_s = arguments.timeout_s + name_wait_s

@@ -253,6 +253,8 @@ class Hello:
     """The learner's version of Atoll."""
     age_ns: Count = 0
     """Time since the script has called `join`. An older script cannot have read a newer config."""
+    learning_rates: Annotated[tuple[float, ...], Meta(max_length=GROUPS_MAX)] = ()
+    """The distinct rates in the script's config, before any schedule, in ascending order; empty if they are unknown."""
 
     @property
     def proposal(self) -> Proposal:

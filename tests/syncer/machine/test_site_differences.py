@@ -120,6 +120,14 @@ def test_a_constant_learning_rate__is_compared_exactly() -> None:
     assert "a learning rate of 0.0033, but learner b has 0.003" in text
 
 
+@pytest.mark.parametrize("scalar_lr", [0.001, 0.2, 0.5], ids=["lowest", "highest at one site", "highest at both"])
+def test_a_difference_in_one_group__is_quoted_with_that_groups_rates(scalar_lr: float) -> None:
+    sites = [{"embed": 0.32, "head": 0.011, "scalars": scalar_lr}, {"embed": 0.08, "head": 0.01, "scalars": scalar_lr}]
+    groups = [[(group, (("lr", lr),)) for group, lr in rates.items()] for rates in sites]
+    [text] = notices(lambda _: [max(rates.values()) for rates in sites], groups=lambda _: groups)
+    assert text.startswith("learner a has a learning rate of 0.32, but learner b has 0.08 (in the group of embed);")
+
+
 def test_a_scheduled_decay__is_named_if_it_is_far_off() -> None:
     assert len(differences("weight_decay", lambda slot: (2e-4 * (999 - slot), 1e-4 * (999 - slot)))) == 1
 

@@ -52,6 +52,7 @@ class Setup:
     """PID of `atoll run --when-idle`. The agent may outlive its learner, but ends with this process."""
     protocol: int = 0
     """Protocol version that a test makes the agent claim, or 0 for the real one."""
+    learning_rates: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

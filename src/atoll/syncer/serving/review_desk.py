@@ -30,7 +30,7 @@ class ReviewDesk:
         self._options = options
         self._first_seen_ns = first_seen_ns
         self._review: Review | None = None
-        self._stored: dict[str, Proposal] = {}
+        self._stored: dict[str, tuple[Proposal, tuple[float, ...]]] = {}
 
     @property
     def recipe_options(self) -> RecipeOptions:
@@ -66,8 +66,9 @@ class ReviewDesk:
         if is_share_outdated(self.recipe_options, hello.recipe.declared):
             return Refuse(RefusalKind.OTHER_PLAN, OUTDATED_SHARE)
         has_room = hello.name in self._stored or len(self._stored) < LEARNERS_MAX
-        if has_room and self._stored.get(hello.name) != hello.proposal:
+        answer = (hello.proposal, hello.learning_rates)
+        if has_room and self._stored.get(hello.name) != answer:
             with suppress(OSError):  # The site asks again in a second.
-                await asyncio.to_thread(store_proposal, self._run, review, hello.name, hello.proposal)
-                self._stored[hello.name] = hello.proposal
+                await asyncio.to_thread(store_proposal, self._run, review, hello.name, *answer)
+                self._stored[hello.name] = answer
         return WAIT

@@ -5,8 +5,10 @@ an edited config would have no effect at a site that resumes, but full effect at
 stage, the checkpoint wins, so that a restart keeps changes such as the cuts of `ReduceLROnPlateau`.
 """
 
+import math
 import re
 from collections.abc import Mapping, Sequence
+from numbers import Real
 from typing import Any
 
 import torch
@@ -14,12 +16,46 @@ import torch
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped, with_hooks
 from atoll.learner.pytorch.optim.state_origin import CurrentStage, StateOrigin, read_origin
+from atoll.protocol.messages import GROUPS_MAX
 
 HYPERPARAMETERS = re.compile(
     r"(\w+_)?(lr|momentum|decay|wd)|(lr|wd)_(mult|scale)|betas|beta\d|eps|alpha|dampening|nesterov"
     r"|ns_(steps|coefficients)"
 )
 """Keys of a parameter group that a config sets. Some optimizers keep their state under other keys."""
+BASE_RATE_KEYS = ("max_lr", "initial_lr", "lr")
+"""Keys that may hold a group's configured rate, best first. A scheduler overwrites "lr", and keeps another."""
+
+
+def configured_learning_rates(optimizers: Sequence[Any]) -> tuple[float, ...]:
+    """Return the distinct rates of the script's config in ascending order, or none if a checkpoint may hide them."""
+    loads = _recorded_loads() or {}
+    groups = []
+    for optimizer in with_hooks(optimizers):
+        if optimizer in loads:
+            before, _ = loads[optimizer]
+            groups += before
+        elif optimizer.state:
+            return ()
+        else:
+            groups += optimizer.param_groups
+    rates = {rate for rate in map(_base_rate, groups) if 0 < rate < math.inf}
+    return tuple(sorted(rates)[-GROUPS_MAX:])
+
+
+def _base_rate(group: Mapping[str, Any]) -> float:
+    """Return a group's rate before any schedule; 0 if it has none."""
+    for key in BASE_RATE_KEYS:
+        rate = group.get(key)
+        is_scalar_tensor = isinstance(rate, torch.Tensor) and rate.numel() == 1 and not rate.is_meta
+        if is_scalar_tensor or isinstance(rate, Real):
+            return float(group[key])
+    return 0.0
+
+
+def _recorded_loads() -> Mapping[Any, tuple[Any, Any]] | None:
+    """Return the values of each object before and after its loads, if launcher/hook/sitecustomize.py records them."""
+    return getattr(torch.optim.Optimizer, "_atoll_loads", None)
 
 
 class ConfigValues:
@@ -33,8 +69,7 @@ class ConfigValues:
     def __init__(self, optimizers: Sequence[Any], stage: CurrentStage) -> None:
         hooked = with_hooks(optimizers)
         self._stage = stage
-        self._loads: Mapping[Any, tuple[Any, Any]] | None = getattr(torch.optim.Optimizer, "_atoll_loads", None)
-        """The values of each object before and after its loads, from launcher/hook/sitecustomize.py."""
+        self._loads = _recorded_loads()
         groups = [group for optimizer in hooked for group in optimizer.param_groups]
         self._config_wins = self._is_outdated(read_origin(groups))
         """Whether the last checkpoint that was loaded is outdated."""

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from atoll.learner.arguments import OptimizerTraits
 from atoll.learner.notes import note
+from atoll.learner.pytorch.optim.config_values import configured_learning_rates
 from atoll.learner.pytorch.optim.decay import is_decoupled
 from atoll.learner.pytorch.optim.optimizers import all_innermost, unwrapped, with_hooks
 from atoll.method.translation import UNTRANSLATED, Translation
@@ -49,6 +50,7 @@ def traits_of(optimizers: Sequence[Any]) -> OptimizerTraits:
         has_adam=any(_is_adam(optimizer, group) for optimizer, group in groups),
         scales_decay=any(_scales_decay(optimizer, group) for optimizer, group in groups),
         translation_problem=translation_problem(optimizers),
+        learning_rates=configured_learning_rates(optimizers),
     )
 
 

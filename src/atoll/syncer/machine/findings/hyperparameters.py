@@ -38,6 +38,8 @@ class Key(NamedTuple):
 
 
 LEARNING_RATE = Key("", "learning rate")
+"""The highest rate of all groups."""
+GROUP_RATE = "lr"
 
 
 class Value(NamedTuple):
@@ -84,7 +86,7 @@ class Gap(NamedTuple):
         return is_far and not is_catching_up
 
     def describe(self, key: Key) -> str:
-        if key == LEARNING_RATE:
+        if key == LEARNING_RATE or key.name == GROUP_RATE:
             high = f"a learning rate of {self.above.low.number:.3g}"
             low = f"{self.below.high.number:.3g}"
         else:
@@ -161,6 +163,11 @@ def _values_in(report: Report) -> Iterator[tuple[Key, Value]]:
 
 def _describe(gaps: dict[Key, Gap]) -> str:
     """Name each hyperparameter once, although it may differ in several groups."""
+    # A site's highest rate may be that of a group that agrees, so the groups show the true difference.
+    group_rates = [key for key in gaps if key.name == GROUP_RATE]
+    if group_rates:
+        widest = max(group_rates, key=lambda key: gaps[key].ratio)
+        return gaps[widest].describe(widest)
     if LEARNING_RATE in gaps:
         return gaps[LEARNING_RATE].describe(LEARNING_RATE)
     by_name: dict[str, str] = {}
