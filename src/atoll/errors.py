@@ -130,6 +130,11 @@ class RunError(AtollError):
 class RankError(RunError):
     """Another rank of this learner has failed or ended."""
 
+    def __init__(self, text: str, origin: str = "") -> None:
+        super().__init__(text)
+        self.origin = origin
+        """The error that the other rank has reported, such as "KeyError on rank 3"; empty if it has reported none."""
+
 
 class DamagedError(RunError):
     """Files of a run are damaged or gone."""

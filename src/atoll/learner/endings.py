@@ -56,6 +56,8 @@ def reason_of_error(error: BaseException) -> Reason:
         return Reason(ReasonCode.FAILED, one_line(str(error)))
     if isinstance(error, errors.DivergedError):
         return Reason(ReasonCode.DIVERGED, one_line(str(error)))
+    if isinstance(error, errors.RankError) and error.origin:
+        return Reason(ReasonCode.FAILED, one_line(error.origin))
     if _has_lost_rank(error):
         return Reason(ReasonCode.RANK_LOST)
     return Reason(ReasonCode.FAILED, type(error).__name__)

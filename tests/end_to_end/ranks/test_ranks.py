@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 
+from atoll.control.stored_run import StoredRun
 from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.paths import ROOT
 from tests.support.processes.child import Process, Start
 from tests.support.tapes import run_audit, summarise_run, tape_lines
@@ -83,6 +85,26 @@ def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, 
     sessions = [end["session"] for end in tape_lines(tmp_path / "run", "sessionendline")]
     assert [name for name, _ in sessions] == ["ddp", "ddp"]
     assert "rank_lost" in tape_lines(tmp_path / "run", "sessionendline")[0]["reason"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("count", "victim", "fails", "others_hang"),
+    [
+        pytest.param(2, 1, "script", False, id="in its script"),
+        pytest.param(2, 1, "script", True, id="while rank 0 hangs"),
+        pytest.param(4, 3, "script", True, id="behind a relay"),
+        pytest.param(4, 3, "step", False, id="in learner.step, behind a relay"),
+    ],
+)
+def test_any_rank_fails__the_status_has_its_error(start, served, tmp_path, count, victim, fails, others_hang) -> None:
+    given = {"address": f"127.0.0.1:{served.lines[0]['port']}", "count": count, "meet": str(tmp_path / "meet")}
+    given |= {"name": "ddp", "machines": count // 2, "reports_errors": True}
+    for number in range(count):
+        start("rank", number=number, **given, **({"fails": fails} if number == victim else {"hangs": others_hang}))
+    wait_for(lambda: "ended" in [line["state"] for line in tape_lines(tmp_path / "run", "memberline")], "its end")
+    [learner] = StoredRun(tmp_path / "run").status().learners
+    assert learner.reason == f"its script failed (KeyError on rank {victim})"
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, ClassVar, NoReturn
 from unittest.mock import Mock
@@ -37,6 +37,7 @@ from tests.support.tapes import tape_lines
 
 RANKS = 12
 MACHINE_RANKS = 2
+LEFT = Reason(ReasonCode.LEFT)
 Change = Callable[[int, nn.ParameterList], Any]
 
 
@@ -81,6 +82,7 @@ def train(
     connections: dict[int, Connections] | None = None,
     leaves: Callable[[int, int], bool] = lambda rank, steps: False,
     ranks: dict[int, Any] | None = None,
+    reason: Reason = LEFT,
 ) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
     gathered = [b""] * RANKS
@@ -117,7 +119,7 @@ def train(
         except (ConfigError, RunError) as error:
             return error
         finally:
-            rank.close(Reason(ReasonCode.LEFT))
+            rank.close(reason)
         return torch.stack([torch.empty(each.shape).copy_(each) for each in model]), frames
 
     with ThreadPoolExecutor(RANKS) as pool:
@@ -135,6 +137,39 @@ def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str
         assert set(frames[:-1]) == {1}
         assert torch.equal(values, results[0][0])
     assert sum(bool(line["merged"]) for line in tape_lines(tmp_path / "run", "slotline")) >= 4
+
+
+def test_a_rank_fails_in_its_script__the_learner_leaves_while_rank_0_hangs(address: str, tmp_path) -> None:
+    def fail_or_hang(number: int, model: nn.ParameterList) -> None:
+        if number == RANKS - 1:
+            raise RunError("the script has failed")
+        wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the end of the session")
+
+    results = train(address, fail_or_hang, reason=Reason(ReasonCode.FAILED, "RunError"))
+    assert all(isinstance(result, RunError) for result in results)
+    [end] = tape_lines(tmp_path / "run", "sessionendline")
+    assert end["reason"] == ["failed", f"RunError on rank {RANKS - 1}"]
+
+
+@pytest.mark.slow
+def test_a_rank_reports_its_error_late__rank_0_waits_for_it(address: str, tmp_path, monkeypatch) -> None:
+    """A script may destroy its process group first, so that the collectives of rank 0 fail before the error arrives."""
+    monkeypatch.setattr("atoll.learner.ranks.leader.FAILURE_WAIT_S", 60.0)
+    ranks: dict[int, Any] = {}
+    is_waiting = threading.Event()
+    monkeypatch.setattr("atoll.learner.ranks.leader.wait", lambda *arguments: (is_waiting.set(), wait(*arguments)))
+
+    def fail(number: int, model: nn.ParameterList) -> None:
+        if number == 0:
+            ranks[0].close(Reason(ReasonCode.RANK_LOST))
+        assert is_waiting.wait(60)
+        if number == 1:
+            ranks[1].close(Reason(ReasonCode.FAILED, "KeyError"))
+        wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the end of the session")
+        raise RunError("the script has failed")
+
+    train(address, fail, ranks=ranks)
+    assert tape_lines(tmp_path / "run", "sessionendline")[0]["reason"] == ["failed", "KeyError on rank 1"]
 
 
 def add_a_little(rank: int, model: nn.ParameterList) -> None:

@@ -6,6 +6,7 @@ import pytest
 from torch import nn
 
 from atoll.errors import ConfigError, JoinError
+from atoll.learner.endings import reason_of_error
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.parallel.collectives import group_of
 from atoll.learner.pytorch.parallel.parallelism import module_of
@@ -34,6 +35,12 @@ def test_an_option_that_only_one_rank_sets__is_no_difference() -> None:
 def test_error_of_a_rank__keeps_its_type_if_it_is_atolls() -> None:
     assert repr(Failed.of(JoinError("no memory")).error("rank 1")) == repr(JoinError("no memory"))
     assert str(Failed.of(MemoryError("gone")).error("rank 1")) == "rank 1 of this learner failed (MemoryError: gone)"
+
+
+def test_the_error_of_a_rank__keeps_its_origin_through_relays__and_its_text_stays_private() -> None:
+    at_relay = Failed.of(MemoryError("private")).error("rank 3")
+    at_leader = Failed.of(at_relay).error("rank 2")
+    assert str(reason_of_error(at_leader)) == "its script failed (MemoryError on rank 3)"
 
 
 @pytest.mark.parametrize(

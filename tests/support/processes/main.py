@@ -260,10 +260,13 @@ def rank(
     width: int = 10,
     dies: list[Any] | None = None,
     reports_errors: bool = False,
+    fails: str = "",
+    hangs: bool = False,
 ) -> int:
     """Train as one of a learner's `count` ranks. how: plain (no gradient averaging) | ddp | fsdp | hsdp | tp.
 
     machines: number of simulated machines. late: imitate an accelerator, whose copies finish late.
+    fails: where this rank raises a KeyError after three steps: script | step. hangs: stop there instead.
     It evaluates before the join and in each step: some of FSDP2's parameters are whole after that.
     """
     import torch
@@ -307,6 +310,8 @@ def rank(
         running = True
         with learner if reports_errors else nullcontext():
             while running:
+                if learner.steps == 3:
+                    misbehave(learner, fails, hangs=hangs)
                 loss = train_step(model, optimizer, torch.randn(4, 16))
                 with torch.no_grad():
                     model(evaluated)
@@ -322,6 +327,20 @@ def rank(
     if count > 1:
         dist.destroy_process_group()
     return 0
+
+
+def misbehave(learner: Any, fails: str, *, hangs: bool) -> None:
+    """Carry out the options `fails` and `hangs` of `rank`."""
+
+    def fail() -> None:
+        raise KeyError("a private text")
+
+    if hangs:  # NCCL does that if a peer has died.
+        signal.pause()
+    if fails == "step":
+        learner._rank.data.record_step = fail
+    elif fails:
+        fail()
 
 
 def sharded(how: str, count: int, group: Any = None, width: int = 10) -> tuple[Any, Any]:

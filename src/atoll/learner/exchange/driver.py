@@ -16,6 +16,7 @@ from atoll.errors import DivergedError, JoinError, NewPlanError, RefusedError, R
 from atoll.learner.data.rank_data import RankData
 from atoll.learner.data.reader_watch import ReaderWatch
 from atoll.learner.data.site_data import LeaderData, setup_of
+from atoll.learner.endings import reason_of_error
 from atoll.learner.exchange.action_executor import ActionExecutor
 from atoll.learner.exchange.between_steps import BetweenSteps
 from atoll.learner.exchange.core import LearnerCore, ToAgent
@@ -32,6 +33,7 @@ from atoll.learner.machine.events import (
     WaitCause,
 )
 from atoll.learner.machine.learner import LearnerMachine, LearnerState
+from atoll.learner.process.agent_client import EXIT_WAIT_S
 from atoll.learner.process.connection import CheckRanks, Connection, no_other_ranks, run_over
 from atoll.learner.process.learner_log import LearnerLog
 from atoll.learner.process.log_lines import TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
@@ -161,6 +163,8 @@ class Driver:
         self.report_hooks = self._core.report_hooks
         self._between_steps = BetweenSteps(self._core, self.client)
         self._reader_watch = ReaderWatch(self.data)
+        self._is_closing = False
+        self._abort_error: RunError | None = None
 
     @property
     def _machine(self) -> LearnerMachine:
@@ -250,6 +254,8 @@ class Driver:
     def boundary(self) -> Iterator[None]:
         """Hold the threads that work between steps, and raise their errors. Blocks may be nested."""
         with self.client.lock:
+            if self._abort_error is not None:
+                raise self._abort_error
             self._between_steps.raise_errors()
             self._reader_watch.raise_errors()
             yield
@@ -361,7 +367,23 @@ class Driver:
     def _log_leaving(self, text: str) -> None:
         _log.warning("learner %s leaves at %.0f%% of the run; %s", self._name, 100 * self._machine.progress, text)
 
+    def abort(self, error: RunError) -> None:
+        """Leave the run at once, from any thread. The next boundary raises `error`, and `close` must still follow."""
+        with self.client.lock:
+            is_preempted = self.termination.deadline_ns is not None
+            if self._is_closing or is_preempted or self._machine.ended is not None:
+                return
+            self._abort_error = error
+            self._reader_watch.stop()
+            reason = reason_of_error(error)
+            warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code)
+            with contextlib.suppress(RunError):
+                self._core.handle(Interrupted(reason))
+            self.client.wait_for_end(EXIT_WAIT_S)
+
     def close(self, reason: Reason) -> None:
+        with self.client.lock:
+            self._is_closing = True
         self._between_steps.stop()
         self._reader_watch.stop()
         self._user_log.report_activity(self._machine)

@@ -23,7 +23,7 @@ from atoll.learner.process.learner_log import ACTIVITY_EVERY_S
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.feed_links import connect_follower
-from atoll.learner.ranks.group import rank_ended
+from atoll.learner.ranks.group import rank_ended, send_to_all
 from atoll.learner.ranks.messages import (
     IF_IT_HANGS,
     LEFT_ALONE,
@@ -38,8 +38,10 @@ from atoll.learner.ranks.messages import (
     RankSocket,
     RankStep,
     ReportUpdates,
+    ScriptFailed,
     StillWaiting,
     UpdatesReady,
+    frame_of,
 )
 from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import HAS_LEFT, RankExecutor, WaitForCapture
@@ -49,7 +51,7 @@ from atoll.learner.ranks.union import Role
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, SessionId
-from atoll.protocol.reasons import Reason
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.site_link.frames import LinkLostError
 from atoll.protocol.site_link.shared_memory import SharedMemory, plan_of
 
@@ -67,6 +69,7 @@ class FollowerRank:
         self.report_hooks: list[Callable[[Report], Report]] = []
         """Never called, because only rank 0 reports to the syncer."""
         self._active_s = -math.inf
+        self._has_shared_error = False
         self._activity = ActivityReporter()
         self._capture_reporter = BackgroundQueue("atoll-captures")
         # This stack closes the links if joining fails. Otherwise `close` inherits its callbacks.
@@ -191,6 +194,10 @@ class FollowerRank:
         return end
 
     def close(self, reason: Reason) -> None:
+        is_preempted = self.termination.deadline_ns is not None
+        if reason.code is ReasonCode.FAILED and not self._has_shared_error and not is_preempted:
+            failure = ScriptFailed(self._connections.rank, reason.detail)
+            send_to_all(self._connections.feed_links.values(), frame_of([failure]))
         self._executor.drop_copies()
         self._connections.close()  # Its threads read the shared memory, so they must end first.
         self._resources.close()
@@ -263,5 +270,6 @@ class FollowerRank:
             [parent] = self._connections.links
             raise rank_ended(parent) from None  # The launcher would take the socket's error for the script's own.
         except Exception as error:
+            self._has_shared_error = True
             self._send(Failed.of(error))
             raise

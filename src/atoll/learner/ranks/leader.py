@@ -7,12 +7,13 @@ itself too. Only a learner that waits anyway, at its start and its end, exchange
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import partial
 
 import numpy as np
 
-from atoll.errors import RunError
+from atoll.errors import RankError, RunError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.exchange.departure import PLANNED_EXIT, Departure
 from atoll.learner.exchange.driver import BoundaryStatus, Driver
@@ -34,6 +35,7 @@ from atoll.learner.ranks.messages import (
     Over,
     RankBatch,
     RankStep,
+    ScriptFailed,
     SessionStart,
     StillWaiting,
 )
@@ -43,8 +45,11 @@ from atoll.learner.ranks.routes import busiest_values, routes_of
 from atoll.learner.ranks.union import assign_roles
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.messages import Report, SiteNetwork
-from atoll.protocol.reasons import Reason
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import PAYLOAD_BYTES, Layout
+
+FAILURE_WAIT_S = 2.0
+"""Longest wait for the error of a lost rank. Its other links, or its collectives, may end before that arrives."""
 
 
 class LeaderRank:
@@ -53,6 +58,7 @@ class LeaderRank:
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
         self._connections = connections
         self._group = RankGroup(connections.links)
+        self._failure_watch: Future[None] | None = None
         with self._sharing_errors():
             self.local = create()
             prepared = self._distribute_roles(arguments)
@@ -70,7 +76,7 @@ class LeaderRank:
         self.termination = driver.termination
         self.data.setup = self.data.setup._replace(ranks=self._roles[0].data_ranks, has_one_process=False)
         self.data.send_first = lambda leases, identity: self._group.send(FirstLeases(leases, identity))
-        connect_leader(self.data, connections.feed_links)
+        self._failure_watch = connect_leader(self.data, connections.feed_links, self._leave_after_failure)
         self._executor.own.sampler.record_baseline()
 
     def _distribute_roles(self, arguments: JoinArguments) -> PreparedJoin:
@@ -159,7 +165,18 @@ class LeaderRank:
                 self._end_boundary(end)
         return end
 
+    def _leave_after_failure(self, failure: ScriptFailed) -> None:
+        """Leave the run with another rank's error. The training thread may hang in a collective until it is killed."""
+        self._driver.abort(failure.error())
+
+    def _wait_for_failure(self) -> None:
+        if self._failure_watch is not None:
+            wait([self._failure_watch], FAILURE_WAIT_S)
+            self._failure_watch = None
+
     def close(self, reason: Reason) -> None:
+        if reason.code is ReasonCode.RANK_LOST:
+            self._wait_for_failure()
         # The other ranks no longer take orders, so this one can save the model only if it holds all of it.
         self._driver.rescuer = self._executor.own if self.local.share.uploads_all else None
         with contextlib.closing(self._group), contextlib.closing(self._connections):
@@ -197,6 +214,8 @@ class LeaderRank:
         try:
             yield
         except BaseException as error:
+            if isinstance(error, RankError) and not error.origin:
+                self._wait_for_failure()
             self._group.send(Failed.of(error))
             self._group.close()
             self._connections.close()

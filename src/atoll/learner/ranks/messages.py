@@ -123,6 +123,8 @@ class Failed(RankMessage, frozen=True):
 
     kind: str
     text: str
+    origin: str = ""
+    """The `origin` of a RankError that is passed on."""
 
     NAMES: ClassVar[dict[str, type[AtollError]]] = {
         name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, AtollError)
@@ -133,12 +135,27 @@ class Failed(RankMessage, frozen=True):
         """Return the message for an exception."""
         kind = type(error).__name__
         text = str(error) if kind in cls.NAMES else f"{kind}: {error}"
-        return cls(kind, text)
+        return cls(kind, text, error.origin if isinstance(error, RankError) else "")
 
     def error(self, who: str) -> AtollError:
         """Return the exception to raise: Atoll's own errors as they were, and any other as a RankError of `who`."""
         kind = self.NAMES.get(self.kind)
-        return RankError(f"{who} of this learner failed ({self.text})") if kind is None else kind(self.text)
+        if kind is None:
+            return RankError(f"{who} of this learner failed ({self.text})", origin=f"{self.kind} on {who}")
+        return RankError(self.text, self.origin) if kind is RankError else kind(self.text)
+
+
+class ScriptFailed(RankMessage, frozen=True):
+    """A rank ends because of an error outside `learner.step`."""
+
+    rank: int
+    detail: str
+    """The error, as that rank would describe it on the tape."""
+
+    def error(self) -> RankError:
+        """Return the exception for the other ranks."""
+        text = f"rank {self.rank} of this learner failed ({self.detail}); {RESTART_RANKS}"
+        return RankError(text, origin=f"{self.detail} on rank {self.rank}")
 
 
 class Introduction(RankMessage, frozen=True):
