@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,8 @@ def lacks_weights(like: str) -> bool:
     return folder.is_dir() and not any(file for pattern in WEIGHT_FILES for file in folder.glob(pattern))
 
 
-def model_class(config: Any, fits: Callable[[Any], bool]) -> Any:
-    """Return the class that a config names, or else the only one whose model `fits` the run's tensors.
+def model_class(config: Any, fits: Callable[[Any, Any], bool]) -> Any:
+    """Return the class that a config names, or else the only one for which `fits(kind, config)` is true.
 
     Raises:
         LayoutError: No class fits.
@@ -30,7 +31,7 @@ def model_class(config: Any, fits: Callable[[Any], bool]) -> Any:
 
     if config.architectures:
         return getattr(transformers, config.architectures[0])
-    names = [type(model).__name__ for model in _models_without_memory(config) if fits(model)]
+    names = list(_fitting_names(config, fits))
     if not names:
         raise LayoutError(f"its config names no class, and none for {config.model_type!r} has the run's tensors")
     if len(names) > 1:
@@ -41,33 +42,24 @@ def model_class(config: Any, fits: Callable[[Any], bool]) -> Any:
     return getattr(transformers, names[0])
 
 
-def empty_model(kind: Any, config: Any, folder: Path) -> Any:
-    """Return a model whose tensors have no values yet, which takes neither time nor resident memory."""
-    import torch
+def prepare_empty(model: Any, folder: Path) -> None:
+    """Do the work of `from_pretrained` for a model on the meta device, except that its tensors get no values."""
     import transformers
 
-    with torch.device("meta"):
-        model = kind(config)
     model.to_empty(device="cpu")
     model.tie_weights()
     if model.can_generate() and (folder / GENERATION_FILE).exists():
         model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
-    return model
 
 
-def _models_without_memory(config: Any) -> Iterator[Any]:
-    """Yield a model on the meta device for each class that accepts the config."""
-
-    import torch
+def _fitting_names(config: Any, fits: Callable[[Any, Any], bool]) -> Iterator[str]:
     import transformers
 
     for name in _class_names(config):
-        try:
-            with torch.device("meta"):
-                model = getattr(transformers, name)(copy.deepcopy(config))  # Some classes edit their config.
-        except UNFIT_ERRORS:
-            continue
-        yield model
+        own_config = copy.deepcopy(config)  # Some classes edit it.
+        with suppress(*UNFIT_ERRORS):
+            if fits(getattr(transformers, name), own_config):
+                yield name
 
 
 def _class_names(config: Any) -> list[str]:

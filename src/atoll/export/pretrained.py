@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 from atoll.common.stdio import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
-from atoll.export.from_config import empty_model, lacks_weights, model_class
+from atoll.export.from_config import lacks_weights, model_class, prepare_empty
 from atoll.plan.model_settings import RECIPE, export_conflict, program_hint
 from atoll.plugin.converters import Converter, converter_for
 from atoll.plugin.program import tokenizer_settings
@@ -189,7 +189,18 @@ def _build_model(like: str, template: Path, weights: WeightFiles) -> Any:
         return _with_adapter(like)
     config = _config_of(like)
     kind = model_class(config, partial(_has_same_tensors, weights))
-    return empty_model(kind, config, template) if lacks_weights(like) else kind.from_pretrained(like)
+    if not lacks_weights(like):
+        return kind.from_pretrained(like)
+    model = _on_meta_device(kind, config)
+    prepare_empty(model, template)
+    return model
+
+
+def _on_meta_device(kind: Any, config: Any) -> Any:
+    import torch
+
+    with torch.device("meta"):
+        return kind(config)
 
 
 def _config_of(like: str) -> Any:
@@ -198,9 +209,9 @@ def _config_of(like: str) -> Any:
     return transformers.AutoConfig.from_pretrained(like, trust_remote_code=False)
 
 
-def _has_same_tensors(weights: WeightFiles, model: Any) -> bool:
+def _has_same_tensors(weights: WeightFiles, kind: Any, config: Any) -> bool:
     """Return whether the files hold exactly this model. They have a tied tensor under only one of its names."""
-    tensors = model.state_dict(keep_vars=True)
+    tensors = _on_meta_device(kind, config).state_dict(keep_vars=True)
     names = weights.names()
     if any(name not in tensors or tensors[name].shape != weights.shape(name) for name in names):
         return False
@@ -211,7 +222,7 @@ def _with_adapter(like: str) -> Any:
     peft = import_module("peft")
     config = peft.PeftConfig.from_pretrained(like)
     base = config.base_model_name_or_path
-    kind = model_class(_config_of(base), fits=lambda _: False)  # An adapter's tensors do not show its base's class.
+    kind = model_class(_config_of(base), fits=lambda *_: False)  # An adapter does not show its base's class.
     model = peft.get_peft_model(kind.from_pretrained(base), config)
     # Only what the adapter's folder holds needs fp32. That may include embeddings and biases of the base.
     saved_addresses = {tensor.data_ptr() for tensor in peft.get_peft_model_state_dict(model).values()}
