@@ -12,7 +12,10 @@ import pytest
 from atoll.control.requests import request_stop
 from atoll.control.stored_run import StoredRun
 from atoll.learner.process.log_lines import REMINDER_EVERY_S, ProblemLog
+from atoll.monitor.analysis.diagnostics import findings
+from atoll.monitor.analysis.finding import FindingKind
 from atoll.monitor.analysis.status import status
+from atoll.monitor.remote.remote_status import public_status
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import Heartbeat, Leave, Report, SiteNetwork, Timings
 from atoll.protocol.problems import Problem, Problems
@@ -45,12 +48,16 @@ def after_one_merge(shards: int = 1) -> Bench:
     return bench
 
 
-def headline_of(bench: Bench) -> str:
+def view_of(bench: Bench) -> RunView:
     view = RunView()
     view.feed(RunLine(0, "", bench.config.to_dict(), "", bench.layout.fragment_sizes, {}, ()))
     for record in bench.written(Record):
         view.feed(record)
-    return status(view).headline
+    return view
+
+
+def headline_of(bench: Bench) -> str:
+    return status(view_of(bench)).headline
 
 
 def problem_at(bench: Bench, site: str) -> str:
@@ -173,6 +180,15 @@ def test_a_run_without_learners(reason: ReasonCode) -> None:
     assert headline_of(bench).endswith(
         f"({reason.sentence}). The run waits: start a learner, or end it with `atoll stop RUN`."
     )
+
+
+def test_a_failed_site__is_listed_with_its_error__except_for_other_sites() -> None:
+    bench = after_one_merge()
+    bench.receive_from("a", Leave(Reason(ReasonCode.FAILED, "KeyError on rank 3"), bench.counters(2), Timings()))
+    view = view_of(bench)
+    [absence] = (finding.text for finding in findings(view) if finding.kind is FindingKind.ABSENT)
+    assert "ago, because its script failed (KeyError on rank 3); to bring back a" in absence
+    assert b"KeyError" not in public_status(view)
 
 
 @pytest.mark.parametrize(

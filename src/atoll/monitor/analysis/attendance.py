@@ -124,6 +124,14 @@ def explain_absence(view: RunView, name: str, session: SessionView) -> str:
     return f"{name} trains, but was not merged in the last {unmerged_slots(view, session)} slots"
 
 
+def _explain_with_error(view: RunView, name: str, session: SessionView) -> str:
+    """Like `explain_absence`, with a failed script's error. The headline omits that, because all sites can read it."""
+    reason = view.history.reason_of(name)
+    if reason.code is ReasonCode.FAILED:
+        return f"{name} left {duration(_state_age_s(view, name))} ago, because {reason}"
+    return explain_absence(view, name, session)
+
+
 def _state_age_s(view: RunView, name: str) -> float:
     spans = view.history.spans.get(name)
     return view.age_s(spans[-1].start_ns) if spans else 0.0
@@ -136,7 +144,7 @@ def find_absences(view: RunView) -> Iterator[Finding]:
         session = sessions[name]
         if state is not Attendance.ABSENT or session.state is ObservedState.EXCLUDED:
             continue
-        cause = explain_absence(view, name, session)
+        cause = _explain_with_error(view, name, session)
         if view.phase not in (ObservedPhase.WAITING, ObservedPhase.RUNNING):  # It is too late to join.
             yield Finding(FindingKind.ABSENT, cause, Severity.WARNING, name)
         elif session.state.is_online:
