@@ -47,6 +47,8 @@ def _attendance_of(view: RunView, name: str, session: SessionView) -> Attendance
         is_planned = has_finished or session.is_end_confirmed or view.history.reason_of(name).code in PLANNED_ENDS
         is_long_ago = view.phase.has_syncer and view.age_s(departure.start_ns) > EXPECTED_BACK_S
         return Attendance.EXCUSED if is_planned or is_long_ago else Attendance.ABSENT
+    if session.is_ready and not session.steps:  # It may validate first. If that lasts, it becomes idle.
+        return Attendance.TAKES_PART
     if session.is_ready:
         is_late = unmerged_slots(view, session) >= UNMERGED_ROUNDS * view.fragments
         return Attendance.UNMERGED if is_late and not view.alerts.has_shard_outage else Attendance.TAKES_PART
@@ -61,8 +63,8 @@ def _attendance_of(view: RunView, name: str, session: SessionView) -> Attendance
 
 
 def unmerged_slots(view: RunView, session: SessionView) -> int:
-    """Return the number of slots since the session's last merge, or since it became ready."""
-    since_slot = max(session.outcomes.last_merged_slot, session.ready_since_slot)
+    """Return the number of slots since the session's last merge, or since it began to train."""
+    since_slot = max(session.outcomes.last_merged_slot, session.ready_since_slot, session.first_steps_slot)
     return max(0, view.progress.closed_slot - since_slot)
 
 
@@ -122,6 +124,14 @@ def explain_absence(view: RunView, name: str, session: SessionView) -> str:
     return f"{name} trains, but was not merged in the last {unmerged_slots(view, session)} slots"
 
 
+def _explain_with_error(view: RunView, name: str, session: SessionView) -> str:
+    """Like `explain_absence`, with a failed script's error. The headline omits that, because all sites can read it."""
+    reason = view.history.reason_of(name)
+    if reason.code is ReasonCode.FAILED:
+        return f"{name} left {duration(_state_age_s(view, name))} ago, because {reason}"
+    return explain_absence(view, name, session)
+
+
 def _state_age_s(view: RunView, name: str) -> float:
     spans = view.history.spans.get(name)
     return view.age_s(spans[-1].start_ns) if spans else 0.0
@@ -134,7 +144,7 @@ def find_absences(view: RunView) -> Iterator[Finding]:
         session = sessions[name]
         if state is not Attendance.ABSENT or session.state is ObservedState.EXCLUDED:
             continue
-        cause = explain_absence(view, name, session)
+        cause = _explain_with_error(view, name, session)
         if view.phase not in (ObservedPhase.WAITING, ObservedPhase.RUNNING):  # It is too late to join.
             yield Finding(FindingKind.ABSENT, cause, Severity.WARNING, name)
         elif session.state.is_online:
