@@ -24,7 +24,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.wall_clock import TermTimes, WallClock
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import Tape, load_past
-from atoll.storage.tape.records import NoticeLine, Record, ReopenedLine, ResumedLine, StageLine
+from atoll.storage.tape.records import NoticeLine, Record, ReopenedLine, ReportLine, ResumedLine, StageLine
 from atoll.testing.waiting import wait_for
 from simulator.specs import S
 from tests.support.dashboard_runs import (
@@ -85,6 +85,21 @@ def test_restarted_syncer__is_not_green_until_a_learner_reports() -> None:
     assert restarted.level == "busy"
     assert restarted.headline == "The syncer has restarted, and no learner has reported a step since."
     assert status(fold(tape_of(world))).level == "good"
+
+
+@pytest.mark.parametrize("restarted", ["l0", "l1"])
+def test_learning_rate__ignores_the_warm_up_of_a_restarted_learner__until_it_trains_alone(restarted: str) -> None:
+    world = new_world(equal(2, jitter=0.4))
+    world.at(5 * S, lambda: world.crash(restarted, back_after_ns=S))
+    world.at(10 * S, lambda: world.crash("l1" if restarted == "l0" else "l0"))
+    train_until(world, 12)
+    first_sessions = {line.session for line in until(tape_of(world), 5) if isinstance(line, ReportLine)}
+    lines = [
+        replace(line, lr=0.02 if line.session in first_sessions else 0.001) if isinstance(line, ReportLine) else line
+        for line in tape_of(world)
+    ]
+    assert set(page_data(fold(until(lines, 10)))["rates"]["lr"]) == {0.02}
+    assert page_data(fold(lines))["rates"]["lr"][-1] == 0.001
 
 
 def test_fork__counts_the_tokens_of_its_parent() -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from atoll.monitor.view.counters import LossCurve, LossEntry, LossPoint, mean_losses
 from atoll.monitor.view.states import ObservedState
+from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, QuorumLine, SlotLine
 
@@ -116,6 +117,8 @@ class History:
     """Loss of each learner over all its sessions."""
     continuations: list[Continuation] = field(default_factory=list)
     newest_lr: float = 0.0
+    lr_session: SessionId | None = None
+    """The session that has reported `newest_lr`."""
     unmerged: Counter[UnmergedKey] = field(default_factory=Counter)
     notices: list[tuple[int, str]] = field(default_factory=list)
     """Time and text of the newest notices."""

@@ -416,10 +416,17 @@ class RunView:
         trained_ns = session.speed.add_report(line.now_ns, new_steps, new_tokens, timeout_ns)
         if line.delay is not None:
             session.delay = line.delay
-        if line.lr and self.config is not None:
+        if line.lr and self.config is not None and self._is_lr_source(session):
             self.history.newest_lr = line.lr * self.config.lr_scale
+            self.history.lr_session = line.session
         self.work.add_report(line.now_ns, trained_ns)
         self._count_work(session, line)
+
+    def _is_lr_source(self, session: SessionView) -> bool:
+        """Return whether a session's learning rate counts as the recipe's. A newer session may still be warming up."""
+        if self.history.lr_session not in self._ready:
+            return True
+        return session.ready_since_slot <= self.sessions[self.history.lr_session].ready_since_slot
 
     def _on_session_end(self, line: SessionEndLine) -> None:
         session = self._session(line.session)
