@@ -128,6 +128,15 @@ def test_a_config_without_weights__is_enough(kind: str, names_class: bool, tmp_p
     assert type(model.config).from_pretrained(tmp_path / "out").architectures == [type(model).__name__]
 
 
+@pytest.mark.parametrize("has_weights", [False, True])
+def test_a_config_that_ties_two_trained_tensors__is_refused(has_weights: bool, tmp_path: Path, capsys) -> None:
+    tied = tiny_bert(BertForMaskedLM, architectures=["BertForMaskedLM"])
+    (tied if has_weights else tied.config).save_pretrained(tmp_path / "like")
+    assert export(tiny_bert(BertForMaskedLM, tie_word_embeddings=False), tmp_path) == 2
+    assert "are one tensor in the model" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
 def test_a_config_without_weights__keeps_its_settings_for_generation(tmp_path: Path) -> None:
     model = tiny_gpt2()
     model.config.save_pretrained(tmp_path / "like")

@@ -111,6 +111,7 @@ def _match_stored_names(
     weights.check_complete(path)
     local_names = _local_names_by_global_name(held)
     sources = {}
+    first_sources: dict[torch.Tensor, str] = {}
     for global_name, stored_name in stored_names.items():
         if global_name not in local_names and not held.names.may_be_elsewhere(global_name):
             raise LayoutError(
@@ -121,10 +122,21 @@ def _match_stored_names(
             if shape != weights.shape(stored_name):
                 shapes = f"{list(weights.shape(stored_name))} in {path} and {list(shape)} in the model"
                 raise LayoutError(f"tensor {global_name!r} is {shapes}; build the model that the run trained")
+            first_source = first_sources.setdefault(held.tensor(local_name), stored_name)
+            if first_source != stored_name:
+                _check_equal(weights, first_source, stored_name, path)
             sources[local_name] = stored_name
     if not sources and held.is_trained:
         raise LayoutError(f"no tensor of {path} is in the model; {KEEP_NAMES}")
     return sources
+
+
+def _check_equal(weights: WeightFiles, first: str, second: str, path: Path) -> None:
+    """Raise LayoutError if two stored tensors that the model ties have different values."""
+    if not torch.equal(weights.get_tensor(first), weights.get_tensor(second)):
+        raise LayoutError(
+            f"{first!r} and {second!r} differ in {path}, but are one tensor in the model; build it without tying them"
+        )
 
 
 def _local_names_by_global_name(held: HeldBlocks) -> dict[str, list[str]]:
