@@ -6,12 +6,13 @@ import os
 import shutil
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from atoll.cli.main import main
 from atoll.control.stored_run import StoredRun
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import TICKET_FILE, is_known_to_be_over, is_over
 from atoll.storage.directory import operator_requests, plan_review
 from atoll.storage.directory.process_registry import LISTENING_FILE, read_listening
@@ -19,6 +20,7 @@ from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE,
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of, saved_versions
 from atoll.syncer.service.first_options import with_stored_options
+from atoll.syncer.service.options import TermEnd, report_term_end
 from atoll.syncer.service.run_options import RunOptions
 from atoll.syncer.serving.credentials import credentials_of, expire_ticket, identity_of, write_ticket
 
@@ -94,6 +96,14 @@ def test_a_request_to_stop__is_not_dropped(run: Path) -> None:
     with failing(run / operator_requests.REQUEST_FILE):
         assert operator_requests.pending_request(run) is None
     assert operator_requests.pending_request(run).stop
+
+
+@pytest.mark.parametrize("name", ["evals.jsonl", "model/best.safetensors", "paused"])
+def test_the_end_of_a_term__is_reported_with_a_warning(run: Path, name: str) -> None:
+    console = Mock(view=fold_run(run))
+    with failing(run / name):
+        report_term_end(run, console, TermEnd.PAUSED, is_exiting=True)
+    assert "Input/output" in console.warn.call_args.args[0]
 
 
 def test_a_review__does_not_stop_asking(run: Path) -> None:

@@ -371,7 +371,7 @@ def _report(run: LocalRun, run_dir: Location, console: Console, exit_status: int
         if console.view.run is not None:
             _print_summary(run, run_dir, console)
         model = final_model_of(run_dir) if run.failures else None
-    except BlockingIOError as error:  # Credentials can expire while scripts evaluate and save.
+    except OSError as error:  # Credentials can expire while scripts evaluate and save.
         if run.syncer is None or run.syncer.exit_status != EXIT_OVER:
             raise
         warn(f"the run was over before its store failed ({error.strerror})")

@@ -28,7 +28,7 @@ class TapePoller:
         self._bucket_interval_s = bucket_interval_s
         self._created_s = time.monotonic()
         self._last_read_s = -math.inf
-        self._pending_read: Future[object] | None = None
+        self._pending_read: Future[None] | None = None
 
     @property
     def is_bucket(self) -> bool:
@@ -37,7 +37,7 @@ class TapePoller:
     def poll(self) -> None:
         """Read the tape if that is due."""
         if self._bucket_interval_s is None:
-            self._read()
+            self._try_to_read()
             return
         slowdown = min(SLOWDOWN_MAX, 1 + (time.monotonic() - self._created_s) / SLOWDOWN_EVERY_S)
         if time.monotonic() >= self._last_read_s + self._bucket_interval_s * slowdown:
@@ -46,7 +46,7 @@ class TapePoller:
     def read_last_lines(self) -> None:
         """Read the tape to its end now."""
         if not self.is_bucket:
-            self._read()
+            self._try_to_read()
             return
         if self._pending_read is not None:  # It may have begun too early to see the last lines.
             self._read_in_thread(LAST_READ_WAIT_S)
@@ -55,12 +55,15 @@ class TapePoller:
     def _read_in_thread(self, wait_s: float) -> None:
         """Start a read unless one is in progress, and wait for it for a limited time."""
         if self._pending_read is None:
-            self._pending_read = in_background(self._read)
+            self._pending_read = in_background(self._try_to_read)
         read = self._pending_read
         wait([read], wait_s)
         if not read.done():
             return
         self._pending_read = None
         self._last_read_s = time.monotonic()
-        with contextlib.suppress(BlockingIOError):  # The syncer reports what is wrong with the store.
-            read.result()
+        read.result()
+
+    def _try_to_read(self) -> None:
+        with contextlib.suppress(OSError):  # The syncer reports what is wrong with the store.
+            self._read()

@@ -83,7 +83,7 @@ def report_term_end(run: Location, console: Console, end: TermEnd, *, is_exiting
         return
     try:
         _write_end(run, console, is_over=end is TermEnd.OVER, is_exiting=is_exiting)
-    except BlockingIOError as error:  # The launcher must still get the exit status that says how the run ended.
+    except OSError as error:  # The launcher must still get the exit status that says how the run ended.
         console.warn(f"the summary of {run} cannot be written ({error.strerror})")
 
 
