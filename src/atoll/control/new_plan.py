@@ -301,12 +301,16 @@ class NewPlan:
 
     def _compare_rates(self, review: Review) -> None:
         """Show the sites' learning rates. They are no part of the plan, so no site is refused for them later."""
-        groups = group_by_rates(plan_review.read_learning_rates(self.run.location, review))
+        rates_by_site = plan_review.read_learning_rates(self.run.location, review)
+        groups = group_by_rates(rates_by_site)
         if not groups:
             return
         print("the learning rates in the configs, before any schedule, are")
         for group in groups:
             print(f"  {group}")
+        unknown_sites = [site for site, rates in rates_by_site.items() if not rates]
+        if unknown_sites:
+            print(f"  {', '.join(unknown_sites)}: unknown, so check their configs yourself")
         if len(groups) == 1:
             return
         if self.is_confirmed and self.right_site is None:

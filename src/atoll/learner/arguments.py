@@ -3,8 +3,9 @@
 import contextlib
 import math
 import operator
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX
@@ -12,6 +13,7 @@ from atoll.errors import ConfigError
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.method.batch_share import SiteBatch
 from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
+from atoll.protocol.messages import GROUPS_MAX
 
 
 class LoopBatch(NamedTuple):
@@ -119,6 +121,13 @@ class OptimizerTraits(NamedTuple):
     """Why they cannot follow the translation of a recipe, with the remedy."""
     learning_rates: tuple[float, ...] = ()
     """The value for `Hello.learning_rates`."""
+
+
+def combined_rates(rates_by_rank: Sequence[Sequence[float]]) -> tuple[float, ...]:
+    """Return the learning rates of a whole site, whose pipeline stages may differ. Empty if a rank's are unknown."""
+    if not all(rates_by_rank):
+        return ()
+    return tuple(sorted(set(chain.from_iterable(rates_by_rank)))[-GROUPS_MAX:])
 
 
 SCRIPT_OPTIMIZER = OptimizerTraits()

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from atoll.learner.arguments import combined_rates
 from atoll.learner.pytorch.optim.config_values import configured_learning_rates
 
 
@@ -21,6 +22,19 @@ def test_a_schedule__changes_no_rate() -> None:
     cycling = optimizer_with(0.001)
     torch.optim.lr_scheduler.OneCycleLR(cycling, 0.25, total_steps=10)
     assert configured_learning_rates([warming_up, cycling]) == (0.25, 0.5)
+
+
+def test_a_scheduler_that_is_built_after_the_load__hides_the_rate(monkeypatch) -> None:
+    optimizer = optimizer_with(0.001)
+    before = [dict(group) for group in optimizer.param_groups]
+    monkeypatch.setattr(torch.optim.Optimizer, "_atoll_loads", {optimizer: (before, before)}, raising=False)
+    torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.25, total_steps=10)
+    assert configured_learning_rates([optimizer]) == ()
+
+
+def test_a_site__has_the_rates_of_all_its_pipeline_stages__unless_one_is_unknown() -> None:
+    assert combined_rates([(0.5,), (0.125, 0.5), (0.25,)]) == (0.125, 0.25, 0.5)
+    assert combined_rates([(0.5,), ()]) == ()
 
 
 @pytest.mark.parametrize(("has_launcher", "rates"), [(True, (0.5,)), (False, ())])

@@ -78,7 +78,9 @@ class FollowerRank:
             self._resources.callback(self._capture_reporter.close)
             self.local = create()
             prepared = prepare_join((), arguments, leads=False)
-            self._send(Introduction(self.local.holding, common_options(prepared, arguments), arguments.resumed_step))
+            options = common_options(prepared, arguments)
+            rates = self.local.traits.learning_rates
+            self._send(Introduction(self.local.holding, options, arguments.resumed_step, rates))
             role, *route = map(self._raise_if_failed, self._receive())
             connections.use_trees()
             connections.open_route(*route)

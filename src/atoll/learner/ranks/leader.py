@@ -14,7 +14,7 @@ from functools import partial
 import numpy as np
 
 from atoll.errors import RankError, RunError
-from atoll.learner.arguments import JoinArguments
+from atoll.learner.arguments import JoinArguments, combined_rates
 from atoll.learner.exchange.departure import PLANNED_EXIT, Departure
 from atoll.learner.exchange.driver import BoundaryStatus, Driver
 from atoll.learner.exchange.step_timers import Timers
@@ -87,7 +87,9 @@ class LeaderRank:
         # Nodes with disks of their own may have found different checkpoints.
         resumed_step = max(rank.resumed_step for rank in (arguments, *introductions))
         arguments = replace(arguments, resumed_step=resumed_step)
-        prepared = prepare_join(role.tensors, arguments, optimizer=self.local.traits, data_ranks=role.data_ranks)
+        rates = combined_rates([rank.learning_rates for rank in (self.local.traits, *introductions)])
+        traits = self.local.traits._replace(learning_rates=rates)
+        prepared = prepare_join(role.tensors, arguments, optimizer=traits, data_ranks=role.data_ranks)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         blocks = [role.blocks for role in self._roles]
         self._routes = routes_of(blocks, self._connections.machines)

@@ -164,6 +164,7 @@ class Introduction(RankMessage, frozen=True):
     holding: Holding
     options: dict[str, str]
     resumed_step: int = 0
+    learning_rates: tuple[float, ...] = ()
 
 
 class ReplicaSamples(NamedTuple):

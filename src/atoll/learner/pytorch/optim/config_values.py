@@ -34,6 +34,8 @@ def configured_learning_rates(optimizers: Sequence[Any]) -> tuple[float, ...]:
     for optimizer in with_hooks(optimizers):
         if optimizer in loads:
             before, _ = loads[optimizer]
+            if _has_peak_rate(optimizer.param_groups) and not _has_peak_rate(before):
+                return ()  # The config's rate is in a scheduler that was built after the load.
             groups += before
         elif optimizer.state:
             return ()
@@ -41,6 +43,10 @@ def configured_learning_rates(optimizers: Sequence[Any]) -> tuple[float, ...]:
             groups += optimizer.param_groups
     rates = {rate for rate in map(_base_rate, groups) if 0 < rate < math.inf}
     return tuple(sorted(rates)[-GROUPS_MAX:])
+
+
+def _has_peak_rate(groups: Sequence[Mapping[str, Any]]) -> bool:
+    return any("max_lr" in group for group in groups)
 
 
 def _base_rate(group: Mapping[str, Any]) -> float:
