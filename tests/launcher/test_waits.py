@@ -63,7 +63,7 @@ def test_a_wait_for_the_run__is_explained__even_without_a_status(tmp_path: Path)
         return False
 
     StoredRun(tmp_path).wait_while(blocks_until_reported, lines.append)
-    assert lines[0].startswith("not done yet")
+    assert lines[0].startswith("still waiting")
 
 
 def test_a_syncer_without_heartbeats__is_named(

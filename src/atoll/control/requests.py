@@ -117,7 +117,7 @@ def _lead_to_the_end(run: StoredRun, warn: Warn) -> None:
     service = SyncerService(command, _Silent, is_stopping=True, has_waiting_sites=has_waiting_sites)
     request_stop(run, warn)
     try:
-        with reporting_wait(lambda: warn(f"not done yet. {run.headline()}")):
+        with reporting_wait(lambda: warn(f"still waiting. {run.headline()}")):
             exit_status = service.run()
     finally:
         remove_request(location)

@@ -99,7 +99,7 @@ class StoredRun:
                 time.sleep(poll_s(self.location, POLL_S))
 
     def _explain_wait(self, warn: Callable[[str], None]) -> None:
-        warn(f"not done yet, and Ctrl-C ends only this wait. {self.headline()}")
+        warn(f"still waiting, and Ctrl-C ends only this wait. {self.headline()}")
 
     def headline(self) -> str:
         """Return the first line of the status, or why it cannot be read."""

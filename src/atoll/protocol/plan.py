@@ -122,10 +122,10 @@ def in_tokens(length: Length, batch_tokens: int) -> Length:
 
 def describe_plan(plan: Plan, lr_scale: float = 1.0) -> str:
     """Return a text such as "pretraining for 240 steps of 512 tokens on 2 sites", with any operator's `lr-scale`."""
-    sites = "1 site" if plan.sites == 1 else f"{plan.sites} sites"
+    sites = f" on {plan.sites} sites" if plan.sites > 1 else ""  # A plan expects one by default, however many come.
     # Without a batch, the settings for fine-tuning also apply to a model that begins with random weights.
     is_purpose_known = plan.batch_tokens or plan.purpose is Purpose.PRETRAINING
-    text = f"{plan.purpose if is_purpose_known else 'training'} for {plan.describe_length()} on {sites}"
+    text = f"{plan.purpose if is_purpose_known else 'training'} for {plan.describe_length()}{sites}"
     return text if lr_scale == 1 else f"{text}, at {lr_scale:g} times the learning rate (lr-scale)"
 
 

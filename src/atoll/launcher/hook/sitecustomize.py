@@ -13,7 +13,6 @@ import sys
 ATTACH = "ATOLL_ATTACH"
 OWN_GPUS = "ATOLL_OWN_GPUS"
 EVENTS_FILE = "ATOLL_EVENTS_FILE"
-JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))  # or steps=N"
 SECTION = "[atoll.integrations]"
 """The group of entry points, as a package's entry_points.txt spells it."""
 METADATA_SUFFIXES = (".dist-info", ".egg-info")
@@ -242,7 +241,10 @@ def advice_for(frame):
         return advice_for_library(file)
     if any(type(value).__name__ == "Accelerator" for value in frame.f_locals.values()):
         return f"in {file}, use `for epoch in run_epochs(accelerator, args)`, from atoll.integrations.accelerate"
-    return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
+    return (
+        "call `learner = atoll.join(model, optimizer, steps=N)` before your loop, and `learner.step(tokens, loss)` "
+        f"after the optimizer's step at {file}:{frame.f_lineno} (docs/guide/tutorial.md)"
+    )
 
 
 def advice_for_library(file):
