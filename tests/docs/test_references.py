@@ -157,7 +157,8 @@ def test_the_reference_of_commands__is_current() -> None:
 def test_the_page_of_errors__quotes_messages_that_exist() -> None:
     nodes = (node for path in (ROOT / "src/atoll").rglob("*.py") for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
-    quotes = re.findall(r"^\| `(.*?)` \|", (ROOT / "docs/reference/errors.md").read_text(), re.MULTILINE)
+    cells = re.findall(r"^\| (`.*?`) \|", (ROOT / "docs/reference/errors.md").read_text(), re.MULTILINE)
+    quotes = [quote for cell in cells for quote in cell.split("`")[1::2]]
     assert len(quotes) > 10
     assert [quote for quote in quotes if quote not in texts] == []
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 from types import SimpleNamespace
@@ -106,12 +105,14 @@ def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, m
     space["optimizer"] = torch.optim.Adam(space["model"].parameters(), lr=0.1)
     with atoll.join(space["model"], space["optimizer"], address=space["address"], name="berlin") as learner:
         _, save_folder = atoll.checkpoint_folders("checkpoints", space["address"], name="berlin")
-        space |= {"learner": learner, "os": os, "save_folder": save_folder}
+        space |= {"learner": learner, "save_folder": save_folder}
         space["model"](space["inputs"]).sum().backward()
         space["optimizer"].step()
         learner.step(tokens=8)
         exec(snippet("learner.state_dict"), space)
-    again = names() | {"address": space["address"], "atoll": atoll, "os": os}
+    monkeypatch.setenv("ATOLL_JOIN", space["address"])
+    monkeypatch.setenv("ATOLL_NAME", "berlin")
+    again = names() | {"atoll": atoll}
     again["optimizer"] = torch.optim.Adam(again["model"].parameters(), lr=0.1)
     exec(snippet("torch.load"), again)
     again["learner"].close()
