@@ -111,7 +111,8 @@ def test_without_proc_and_linux_calls__as_on_macos__a_site_joins(run, start_atol
         "import ctypes, os, sys\n"
         "def hidden(call):\n"
         "    return lambda path='.', *a, **k: call('/missing' if str(path) == '/proc' else path, *a, **k)\n"
-        "os.listdir, os.path.isdir, ctypes.CDLL = hidden(os.listdir), hidden(os.path.isdir), lambda name: None\n"
+        "os.listdir, os.path.isdir = hidden(os.listdir), hidden(os.path.isdir)\n"
+        "ctypes.CDLL = lambda name, load=ctypes.CDLL: name and load(name)  # The C library lacks Linux's calls.\n"
         "del os.waitid, os.pipe2, os.sched_getaffinity\n"
     )
     (tmp_path / "keeper.py").write_text(hide + Path(keeper.__file__).read_text())

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -18,7 +19,7 @@ from torch import Tensor, nn
 
 import atoll
 from atoll.errors import AtollError
-from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.machine.fragment_state import LearnerFragment
 from benchmarks.recipe.training import make_optimizer
 from tests.support.processes.main import emit, imitate_gpu
 
@@ -372,7 +373,7 @@ def rank(
     if "decay" in how:
         for group in job.optimizer.param_groups:
             group.update(lr=0.01, weight_decay=0.2, decoupled_weight_decay=True)
-        LearnerMachine._count_decay = lambda _, decay: emit("decay", by_name=decay)
+        patch.object(LearnerFragment, "count_decay", lambda _, decay: emit("decay", by_name=decay)).start()
     try:
         if load:
             atoll.load(job.model, load, **job.arguments)
