@@ -152,6 +152,7 @@ def test_the_reference_of_commands__is_current() -> None:
     assert command_reference.page(page) == page, "run python tools/command_reference.py"
     assert set(re.findall(r"^## atoll (\w+)", page, re.MULTILINE)) == set(COMMANDS)
     assert "- `--hang-timeout" in page, "the options of --help-all are there too"
+    assert [line for line in page.splitlines() if line.count("Default:") > 1] == []
 
 
 def test_the_page_of_errors__quotes_messages_that_exist() -> None:

@@ -205,10 +205,10 @@ def _default_of(field: Field[Any]) -> dict[str, Any]:
 
 
 def _help(field: Field[Any], usual: Any) -> str:
-    """Return a field's help text, with its default. `usual` stands in for a default of None."""
+    """Return a field's help text, with its default unless it states one. `usual` stands in for a default of None."""
     text: str = field.metadata.get("help", "")
     default = usual if field.default is None else field.default
-    if not default or default is MISSING:
+    if not default or default is MISSING or "Default:" in text:
         return text
     if isinstance(default, tuple):
         default = ", ".join(map(str, default))

@@ -13,9 +13,7 @@ from atoll.protocol.config import LEARNERS_MAX, Length, Method, RunConfig, check
 from atoll.protocol.plan import RECIPE_IS_KEPT, PlanOptions, Purpose
 
 HELP_DEFAULTS = {
-    field.name: field.default
-    for field in fields(RunConfig)
-    if field.default not in (MISSING, 0, AUTO_RATE) and field.name != "frozen"
+    field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)
 }
 """The defaults of `RunConfig` that `--help` shows. Those that are computed at run time are left out."""
 EXPECTED_LEARNERS_HELP = (
