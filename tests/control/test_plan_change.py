@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.control.plan_change import PlanChange, group_by_rates, plan_of_site
+from atoll.control.plan_change import PlanChange, group_by_rates, known_rates_differ, plan_of_site
 from atoll.errors import ConfigError
 from atoll.plan.proposals import plan_conflict, plan_of
 from atoll.plan.stages import Position, next_plan
@@ -86,4 +86,15 @@ def test_another_batch_in_an_option__keeps_the_tokens__and_admits_unchanged_conf
 def test_sites__are_grouped_by_all_their_learning_rates() -> None:
     in_fp32 = 0.20000000298023224
     rates = {"a": (0.08, 0.2), "b": (0.2, 0.32), "c": (0.08, in_fp32), "d": (0.02, 0.2), "unknown": ()}
-    assert list(map(str, group_by_rates(rates))) == ["a, c: 0.08, 0.2", "b: 0.2, 0.32", "d: 0.02, 0.2"]
+    *known, unknown = map(str, group_by_rates(rates))
+    assert known == ["a, c: 0.08, 0.2", "b: 0.2, 0.32", "d: 0.02, 0.2"]
+    assert unknown == "unknown: unknown, so check the config yourself"
+
+
+@pytest.mark.parametrize(
+    ("rates", "differ"), [([(), ()], False), ([(0.1,), ()], False), ([(0.1,), (), (0.2,)], True)], ids=str
+)
+def test_unknown_rates__are_shown__but_are_no_difference(rates: list[tuple[float, ...]], differ: bool) -> None:
+    groups = group_by_rates(dict(zip("abc", rates, strict=False)))
+    assert "unknown" in "".join(map(str, groups))
+    assert known_rates_differ(groups) == differ

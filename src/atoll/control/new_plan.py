@@ -17,7 +17,7 @@ from atoll.common.files.bucket import poll_s
 from atoll.common.script_events import RETRY_S
 from atoll.common.stdio import exiting_on_signals, warn
 from atoll.common.units import duration
-from atoll.control.plan_change import Candidate, PlanChange, group_by_rates, plan_of_site
+from atoll.control.plan_change import Candidate, PlanChange, group_by_rates, known_rates_differ, plan_of_site
 from atoll.control.stored_run import POLL_S, StoredRun
 from atoll.errors import ConfigError, FencedError, RunError
 from atoll.monitor.display.run_end import refresh_summary
@@ -301,17 +301,13 @@ class NewPlan:
 
     def _compare_rates(self, review: Review) -> None:
         """Show the sites' learning rates. They are no part of the plan, so no site is refused for them later."""
-        rates_by_site = plan_review.read_learning_rates(self.run.location, review)
-        groups = group_by_rates(rates_by_site)
+        groups = group_by_rates(plan_review.read_learning_rates(self.run.location, review))
         if not groups:
             return
         print("the learning rates in the configs, before any schedule, are")
         for group in groups:
             print(f"  {group}")
-        unknown_sites = [site for site, rates in rates_by_site.items() if not rates]
-        if unknown_sites:
-            print(f"  {', '.join(unknown_sites)}: unknown, so check their configs yourself")
-        if len(groups) == 1:
+        if not known_rates_differ(groups):
             return
         if self.is_confirmed and self.right_site is None:
             raise ConfigError(

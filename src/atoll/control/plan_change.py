@@ -9,6 +9,8 @@ from atoll.plan.stages import Position, describe_differences, next_plan, plan_wi
 from atoll.protocol.config import NO_LENGTH
 from atoll.protocol.plan import NO_OPTIONS, Plan, PlanOptions, Proposal, in_tokens
 
+UNKNOWN_RATES = "unknown, so check the config yourself"
+
 
 class Candidate(NamedTuple):
     """The plan that would follow from one config, and the sites that have this config."""
@@ -79,14 +81,17 @@ class SiteRates(NamedTuple):
 
 
 def group_by_rates(rates_by_site: Mapping[str, Sequence[float]]) -> list[SiteRates]:
-    """Return one entry for each group of sites that agree. Sites whose rates are unknown are left out."""
+    """Return one entry for each group of sites that agree, and one for the sites whose rates are unknown."""
     groups: dict[str, tuple[str, ...]] = {}
     for site, rates in rates_by_site.items():
         # Rounding makes a rate in an fp32 tensor equal to the same rate as a Python number.
-        text = ", ".join(dict.fromkeys(f"{rate:.5g}" for rate in rates))
-        if text:
-            groups[text] = (*groups.get(text, ()), site)
+        text = ", ".join(dict.fromkeys(f"{rate:.5g}" for rate in rates)) or UNKNOWN_RATES
+        groups[text] = (*groups.get(text, ()), site)
     return [SiteRates(sites, text) for text, sites in groups.items()]
+
+
+def known_rates_differ(groups: Sequence[SiteRates]) -> bool:
+    return sum(group.rates != UNKNOWN_RATES for group in groups) > 1
 
 
 def plan_of_site(candidates: list[Candidate], site: str) -> Plan:
