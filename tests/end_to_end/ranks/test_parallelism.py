@@ -202,6 +202,7 @@ def test_killed_rank__ends_its_learner__and_the_run_goes_on(start, tmp_path, how
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # its five ranks need both cores to finish in time
 @needs_deepspeed
 def test_pipeline_zero_and_one_process__train_one_model__that_passes_the_audit(start, tmp_path: Path) -> None:
     served = syncer(start, steps=320, learners=3, payload="bf16", bits=4)
