@@ -66,12 +66,12 @@ def stall_checkpoints(flag: str) -> None:
 
     write = checkpointer.write_tensors
 
-    def stalling(path: Path, tensors: Any) -> str:
+    def stalling(path: Path, *arguments: Any) -> str:
         if os.path.exists(flag):
             emit("stalled", checkpoint=path.parent.name)
         while os.path.exists(flag):
             time.sleep(0.1)
-        return write(path, tensors)
+        return write(path, *arguments)
 
     checkpointer.write_tensors = stalling
 
