@@ -68,15 +68,18 @@ def test_trainer__translated__gets_its_share__and_logs_the_real_rate(
 
 @pytest.mark.parametrize("padding", ["fixed", "dynamic"])
 def test_trainer__with_padding__trains_the_recipes_tokens(run, steps, tmp_path: Path, padding: str) -> None:
+    step_tokens = 8 * LENGTH
+
     def collate(rows: list[dict]) -> dict:
         length = LENGTH // 2 + int(rows[0]["input_ids"][0]) % 3 - 1
         ids = torch.stack([row["input_ids"][: LENGTH if padding == "fixed" else length] for row in rows])
         mask = (torch.arange(ids.shape[1]) < length).long().expand_as(ids)
-        if len(steps) >= 60:
+        tokens = len(steps) * step_tokens if padding == "fixed" else sum(step.tokens for step in steps)
+        if tokens >= 60 * step_tokens and len(steps) % 2 == 0:  # The run can end only with a slot, of two steps.
             wait_for_last_slot(callback.learner)
         return {"input_ids": ids, "labels": ids, "attention_mask": mask}
 
-    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * 2 * 4 * LENGTH)
+    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * step_tokens)
     callback = AtollCallback()
     trainer = trainer_of(tmp_path, callback, max_steps=30)
     trainer.data_collator = collate
