@@ -74,6 +74,9 @@ class Stranger:
         if self.kind == "replaced" and message.kind in ("finished", "settings", "other_plan", "new_plan"):
             self.answer = message.kind  # a restarted syncer may also be finished, full, or in a later stage
             return
+        if self.kind == "replaced" and "is a spare" in message.message and self._world.syncer.core.roster.term > 1:
+            self.answer = message.kind  # it asks for a new session, for which the restarted syncer has no share
+            return
         if self.kind in ("layout", "replaced") and message.kind == "paused" and self._world.syncer.is_paused:
             self.answer = message.kind  # a paused syncer knows neither the model nor the sessions (R50)
             return

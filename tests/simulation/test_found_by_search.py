@@ -356,6 +356,10 @@ def test_checker__a_thin_link_has_not_healed_while_its_slow_chunk_moves() -> Non
     run_plan(draw(1799147727))
 
 
+def test_checker__an_old_session_may_be_a_spare_of_a_restarted_syncer() -> None:
+    run_plan(draw(1799455125))
+
+
 def test_two_recoveries__do_not_return_work_that_the_first_has_counted_as_lost() -> None:
     run_plan(draw(1799149011))
 
