@@ -125,9 +125,7 @@ def forward_step(iterator, model):
     return output, partial(language_model_loss, batch["loss_mask"])
 
 
-if sys.argv[1:] == ["prepare"]:
-    prepare()
-else:
+def train():
     os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
     sys.argv[1:1] = RECIPE.split()
     training.save_checkpoint = save
@@ -137,3 +135,10 @@ else:
     data = argument_utils.gpt_data_config_from_args(args)
     set_run_config(config := argument_utils.pretrain_cfg_container_from_args(args, model, data_cfg=data))
     pretrain(config, datasets, ModelType.encoder_or_decoder, forward_step)
+
+
+if __name__ == "__main__":  # A loader's workers import this file.
+    if sys.argv[1:] == ["prepare"]:
+        prepare()
+    else:
+        train()
