@@ -10,6 +10,7 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 from atoll.cli.main import main
@@ -36,7 +37,6 @@ from tests.support.source_kinds import Numbers
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"), key=lambda path: int(path.name.partition(".")[2]))
 UNMERGED_ROWS = 160
 """Most rows that a site trains after its last merge, at a pause and at the end together."""
-STREAM_RUNS = Path(__file__).parent / "0.11"
 
 
 def each_version_with(name: str):
@@ -159,10 +159,12 @@ def test_run_that_was_rolled_back__keeps_its_changes(version: Path, finish, tmp_
 @each_version_with("two_stages")
 def test_run_with_two_stages__finishes_the_second(version: Path, finish, tmp_path: Path) -> None:
     shutil.copytree(version / "two_stages", tmp_path, dirs_exist_ok=True)
+    [checkpoint] = tmp_path.glob("checkpoints/**/*.pt")
+    stored_adam_steps = torch.load(checkpoint)["state"][0]["step"]
     summary = finish(LOOP, "200", "16")
     positions = check_loop(tmp_path, summary, progress=0.58, tokens=3200, batch=16)
     assert {step["lr_factor"] for step in positions} == {0.5}
-    assert positions[0]["adam"] >= 200
+    assert positions[0]["adam"] == stored_adam_steps
     assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
 
 
@@ -173,7 +175,7 @@ def test_run_with_two_stages__rolls_back_to_the_first(version: Path, finish, tmp
     first_stage_checkpoint = checkpoints_of(run)[1]
     assert main(["rollback", str(run), "--to", str(first_stage_checkpoint.slot)]) == 0
     summary = finish(LOOP, "400", "8")
-    positions = check_loop(tmp_path, summary, progress=0.2, tokens=3200, batch=8)
+    positions = check_loop(tmp_path, summary, progress=first_stage_checkpoint.progress, tokens=3200, batch=8)
     assert positions[0]["adam"] == 0
     assert positions[-1]["lr_factor"] == 0.5
 
@@ -201,6 +203,7 @@ def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(
     assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
 
 
+@each_version_with("stream_files")
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -210,32 +213,35 @@ def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(
         pytest.param("files", (), marks=pytest.mark.slow),
     ],
 )
-def test_run_over_a_stream__keeps_its_position(kind: str, options: tuple[str, ...], finish, tmp_path: Path) -> None:
-    shutil.copytree(STREAM_RUNS / f"stream_{kind}", tmp_path, dirs_exist_ok=True)
+def test_run_over_a_stream__keeps_its_position(
+    version: Path, kind: str, options: tuple[str, ...], finish, tmp_path: Path
+) -> None:
+    shutil.copytree(version / f"stream_{kind}", tmp_path, dirs_exist_ok=True)
     assert finish(*options, STREAM, kind)["steps"] == pytest.approx(240, abs=8)
     assert len(repeated_rows(tmp_path)) <= 4 * 8, "only the steps after the last report may repeat"
 
 
-def stored_fleet(kind: str) -> Fleet:
+def stored_fleet(version: Path, kind: str) -> Fleet:
     """Return a run in virtual time that has the data of a stored run."""
     fleet = Fleet()
     ledger = DataLedger()
-    for entry in read_tape(STREAM_RUNS / f"stream_{kind}/run/tape"):
+    for entry in read_tape(version / f"stream_{kind}/run/tape"):
         if entry.record is not None:
             ledger.feed(entry.record)
     fleet.bench.core._ctx.data = DataLedger(ledger.released()._replace(catalog=ledger.state().catalog))
     return fleet
 
 
+@each_version_with("stream_rows")
 @pytest.mark.parametrize("kind", ["rows", "seed"])
-def test_run_with_a_shortcut__refuses_a_site_without_it__and_names_it(kind: str) -> None:
+def test_run_with_a_shortcut__refuses_a_site_without_it__and_names_it(version: Path, kind: str) -> None:
     with pytest.raises(DataKindError, match=f"--divide-by {kind}"):
-        Site(stored_fleet(kind), lambda: DataLoader(Numbers(), 8)).step()
+        Site(stored_fleet(version, kind), lambda: DataLoader(Numbers(), 8)).step()
 
 
 @pytest.mark.parametrize("was_confirmed", [False, True])
 def test_stream_that_version_0_11_started_several_times__continues_at_its_batch_number(was_confirmed: bool) -> None:
-    fleet = stored_fleet("one_way")
+    fleet = stored_fleet(Path(__file__).parent / "0.11", "one_way")
     context = fleet.bench.core._ctx
     [source] = context.data.datasets()
     context.write(SourceLine(0, source._replace(layout=source.layout._replace(is_one_way=not was_confirmed))))

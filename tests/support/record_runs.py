@@ -17,6 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from atoll.common.python_process import atoll_command
+from atoll.common.script_state import DIVIDE_BY
 from atoll.control.rollback import checkpoints_of
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges
@@ -29,8 +30,8 @@ STREAM_KINDS = ("files", "batches", "one_way", "rows", "seed")
 SITES = ("berlin", "paris")
 READ_LOG = "read.txt"
 """One line per step: its loss, and then its data."""
-UNPUBLISHED = ("ticket", "key.pem", "logs", "steps", "processes.json", "*.lock", "*.tar")
-"""Secrets, files that describe the recording machine, and data that the scripts write again."""
+UNPUBLISHED = ("ticket", "key.pem", "logs", "steps", "processes.json", "*.lock", "*.tar", ".gitignore")
+"""Secrets, files about the recording machine, data that the scripts write again, and what would hide a run from git."""
 
 
 def read_steps(log: Path) -> tuple[list[float], list[str]]:
@@ -58,8 +59,8 @@ def start_syncer(folder: Path, *options: str) -> subprocess.Popen[bytes]:
     return syncer
 
 
-def start_learner(folder: Path, ticket: str, *command: str) -> subprocess.Popen[bytes]:
-    environ = os.environ | {"ATOLL_JOIN": ticket, "ATOLL_NAME": "a"}
+def start_learner(folder: Path, ticket: str, *command: str, divide_by: str = "") -> subprocess.Popen[bytes]:
+    environ = os.environ | {"ATOLL_JOIN": ticket, "ATOLL_NAME": "a", DIVIDE_BY: divide_by}
     return subprocess.Popen([sys.executable, *command, READ_LOG], cwd=folder, env=environ)
 
 
@@ -168,7 +169,8 @@ def record_trained_fork(folder: Path) -> None:
 def record_stream(kind: str, folder: Path) -> None:
     """Record a run over a stream, paused after half of its steps."""
     syncer = start_syncer(folder)
-    learner = start_learner(folder, str(folder / "run"), STREAM, kind)
+    divide_by = kind if kind in ("rows", "seed") else ""
+    learner = start_learner(folder, str(folder / "run"), STREAM, kind, divide_by=divide_by)
     log = folder / READ_LOG
     wait_for(lambda: log.exists() and log.read_text().count("\n") >= 120, "half of the steps", of=learner)
     pause(syncer, learner)
