@@ -75,7 +75,7 @@ def test_trainer__with_padding__trains_the_recipes_tokens(run, steps, tmp_path: 
         ids = torch.stack([row["input_ids"][: LENGTH if padding == "fixed" else length] for row in rows])
         mask = (torch.arange(ids.shape[1]) < length).long().expand_as(ids)
         tokens = len(steps) * step_tokens if padding == "fixed" else sum(step.tokens for step in steps)
-        if tokens >= 60 * step_tokens and len(steps) % 2 == 0:  # The run can end only with a slot, of two steps.
+        if tokens >= 60 * step_tokens and len(steps) % 2 == 0:  # The learner reports only every second step.
             wait_for_last_slot(callback.learner)
         return {"input_ids": ids, "labels": ids, "attention_mask": mask}
 

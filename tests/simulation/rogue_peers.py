@@ -74,8 +74,11 @@ class Stranger:
         if self.kind == "replaced" and message.kind in ("finished", "settings", "other_plan", "new_plan"):
             self.answer = message.kind  # a restarted syncer may also be finished, full, or in a later stage
             return
-        if self.kind == "replaced" and "is a spare" in message.message and self._world.syncer.core.roster.term > 1:
-            self.answer = message.kind  # it asks for a new session, for which the restarted syncer has no share
+        if self.kind == "replaced" and message.kind == "paused" and "is a spare" in message.message:
+            roster = self._world.syncer.core.roster
+            assert roster.term > 1, "only a syncer that has begun again forgets sessions"
+            assert not roster.newest_generation(self.name), "the syncer knows a newer session"
+            self.answer = message.kind
             return
         if self.kind in ("layout", "replaced") and message.kind == "paused" and self._world.syncer.is_paused:
             self.answer = message.kind  # a paused syncer knows neither the model nor the sessions (R50)

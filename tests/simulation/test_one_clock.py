@@ -49,8 +49,11 @@ def test_long_run_by_epochs__exchanges_like_one_by_steps() -> None:
         world = World(seed=1, learners=learners, merge_ns=45 * MS, new_run=run)
         world.run()
         assert {learner.machine.run_progress.lr_factor for learner in world.sessions} == {1}
-        before_final_round = world.records(SlotLine)[: 1600 // world.config.slot_steps]
-        return [(line.now_ns, line.bits, line.scale, line.merged) for line in before_final_round]
+        # The ends differ: epochs are complete only with the second learner's last report, which opens one more slot.
+        slots = 1600 // world.config.slot_steps
+        lines = [line for line in world.records(SlotLine) if line.slot <= slots]
+        assert len(lines) == slots
+        return [(line.now_ns, line.bits, line.scale, line.merged) for line in lines]
 
     assert merges(Length(epochs=1)) == merges(Length(1600))
 

@@ -35,6 +35,7 @@ from tests.support.record_runs import LOOP, READ_LOG, SCRIPT, SITES, STREAM, rea
 from tests.support.source_kinds import Numbers
 
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"), key=lambda path: int(path.name.partition(".")[2]))
+VERSIONS_SINCE_0_12 = VERSIONS[3:]
 UNMERGED_ROWS = 160
 """Most rows that a site trains after its last merge, at a pause and at the end together."""
 
@@ -173,6 +174,7 @@ def test_run_with_two_stages__rolls_back_to_the_first(version: Path, finish, tmp
     shutil.copytree(version / "two_stages", tmp_path, dirs_exist_ok=True)
     run = tmp_path / "run"
     first_stage_checkpoint = checkpoints_of(run)[1]
+    assert 0.1 <= first_stage_checkpoint.progress <= 0.2
     assert main(["rollback", str(run), "--to", str(first_stage_checkpoint.slot)]) == 0
     summary = finish(LOOP, "400", "8")
     positions = check_loop(tmp_path, summary, progress=first_stage_checkpoint.progress, tokens=3200, batch=8)
@@ -218,6 +220,15 @@ def test_run_over_a_stream__keeps_its_position(
 ) -> None:
     shutil.copytree(version / f"stream_{kind}", tmp_path, dirs_exist_ok=True)
     assert finish(*options, STREAM, kind)["steps"] == pytest.approx(240, abs=8)
+    assert len(repeated_rows(tmp_path)) <= 4 * 8, "only the steps after the last report may repeat"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", VERSIONS_SINCE_0_12, ids=lambda path: path.name)
+def test_stream_that_changes_with_each_start__keeps_its_position(version: Path, finish, tmp_path: Path) -> None:
+    """Version 0.11 started such a stream several times, so no later start has the order that it trained."""
+    shutil.copytree(version / "stream_one_way", tmp_path, dirs_exist_ok=True)
+    assert finish(STREAM, "one_way")["steps"] == pytest.approx(240, abs=8)
     assert len(repeated_rows(tmp_path)) <= 4 * 8, "only the steps after the last report may repeat"
 
 
