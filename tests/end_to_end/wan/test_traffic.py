@@ -37,7 +37,8 @@ def tools() -> None:
 
 def upload_bits(slots: list[SlotLine]) -> float:
     sizes_bytes = [each.wire_bytes for line in slots for each in line.merged]
-    return 8 * 24 * sum(sizes_bytes) / len(sizes_bytes) / VALUES
+    fragments = len({line.fragment for line in slots})
+    return 8 * fragments * sum(sizes_bytes) / len(sizes_bytes) / VALUES
 
 
 @pytest.mark.alone  # it waits for 24 merges in a row that nobody misses
