@@ -54,8 +54,10 @@ class Healing:
 
     def _stride(self) -> int:
         """Once the learners with the run's batch have ended, a step of the run takes many steps of the others (R32)."""
-        ready = [member for member in self._world.syncer.core.roster if member.state == MemberState.READY]
-        return min((member.position.stride for member in ready), default=1)
+        roster = self._world.syncer.core.roster
+        ready = [member for member in roster if member.state == MemberState.READY]
+        idle = [member for member in roster if member.state == MemberState.IDLE]
+        return min((member.position.stride for member in ready or idle), default=1)
 
     def _limit_ns(self) -> float:
         world = self._world
