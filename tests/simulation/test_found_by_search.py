@@ -360,6 +360,15 @@ def test_checker__an_old_session_may_be_a_spare_of_a_restarted_syncer() -> None:
     run_plan(draw(1799455125))
 
 
+@pytest.mark.slow
+def test_checker__small_learners_that_stall_together_keep_their_stride() -> None:
+    run_plan(draw(1799472284))
+
+
+def test_grace_of_the_last_slot__ends_when_the_strong_learner_has_trained_on() -> None:
+    run_plan(draw(1799472076))
+
+
 def test_two_recoveries__do_not_return_work_that_the_first_has_counted_as_lost() -> None:
     run_plan(draw(1799149011))
 

@@ -105,6 +105,23 @@ def test_grace__waits_for_late_ones_but_never_a_whole_step_and_is_cut_short() ->
     assert all(q.grace_ns < 101 * MS for q in quorums)
 
 
+@pytest.mark.parametrize("steps", [8, 400], ids=["last slot", "other slot"])
+def test_grace__of_a_slow_learner__ends_when_a_fast_one_has_trained_another_slot(steps: int) -> None:
+    bench = Bench(learners=1, quorum=1, interval=8, steps=steps)
+    bench.join("slow")
+    for step in range(1, 9):
+        bench.now_ns += 1000 * MS
+        bench.report("slow", step)
+    assert bench.written(QuorumLine)[-1].grace_ns > 500 * MS
+    bench.join("fast")
+    for step in range(1, 6):
+        assert 2 not in [line.slot for line in bench.written(ClosedLine)] or step > 4
+        bench.now_ns += 10 * MS
+        bench.report("fast", step)
+    [closed] = (line for line in bench.written(ClosedLine) if line.slot == 2)
+    assert closed.reason.code == ReasonCode.NEXT_QUORUM
+
+
 def test_collecting__ends_when_a_participant_is_gone() -> None:
     bench = Bench(learners=2, quorum=1)
     bench.join("a")

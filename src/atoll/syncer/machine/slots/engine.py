@@ -376,6 +376,10 @@ class SlotEngine:
         if self._ctx.now_ns >= slot.times.grace_end_ns:
             self._close(slot, ReasonCode.GRACE_OVER if slot.times.grace_ns else ReasonCode.NO_GRACE)
             return True
+        # No later slot ends the last window, which is long if only a small site was ready when it began.
+        if slot.number == self.last and ready and self._count_votes(self.last + 1) >= self._timing.quorum_size():
+            self._close(slot, ReasonCode.NEXT_QUORUM)
+            return True
         return False
 
     # ------------------------------------------------------------ closing and collecting
