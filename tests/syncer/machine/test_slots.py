@@ -114,8 +114,8 @@ def test_grace__of_a_slow_learner__ends_when_a_fast_one_has_trained_another_slot
         bench.report("slow", step)
     assert bench.written(QuorumLine)[-1].grace_ns > 500 * MS
     bench.join("fast")
-    for step in range(1, 6):
-        assert 2 not in [line.slot for line in bench.written(ClosedLine)] or step > 4
+    for step in range(1, 5):
+        assert 2 not in [line.slot for line in bench.written(ClosedLine)]
         bench.now_ns += 10 * MS
         bench.report("fast", step)
     [closed] = (line for line in bench.written(ClosedLine) if line.slot == 2)
