@@ -42,13 +42,13 @@ print(1 + abs(safetensors.numpy.load_file(sys.argv[1])["weight"] - numpy.eye(8))
 
 @pytest.fixture
 def atoll(start_atoll):
-    """atoll(WORDS, code=0): run a command to its end, and return its output."""
+    """atoll(WORDS, code=0): run a command to its end, and return its output without line breaks."""
 
     def run(*words: str, code: int = 0) -> str:
         process = start_atoll(*words)
         out = process.communicate(timeout=150)[0]
         assert process.returncode == code, out
-        return out
+        return " ".join(out.split())
 
     return run
 
