@@ -21,8 +21,8 @@ from tests.support.processes.child import DEADLINE_S, Start
 
 SETTINGS = {"steps": 1_000_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
 JOINS = 20
-POOL = "asyncio_"
-"""The threads of asyncio's bounded pool, which starts another whenever more polls happen to overlap."""
+POOLS = ("asyncio_", "atoll-range")
+"""The threads of bounded pools, which start another whenever more jobs happen to overlap."""
 MIB = 2**20
 GROWTH_MAX_BYTES = 24 * MIB
 """Allocators and caches settle; leaking the model's buffers in each join would take far more."""
@@ -41,7 +41,7 @@ def held(process: psutil.Process) -> dict[str, int]:
     return {
         "descriptors": process.num_fds(),
         "children": len(process.children(recursive=True)),
-        "threads": sum(not name.startswith(POOL) for name in thread_names(process)),
+        "threads": sum(not name.startswith(POOLS) for name in thread_names(process)),
         "bytes": memory.uss,
         "maps": sum("atoll" in line for line in Path(f"/proc/{process.pid}/maps").read_text().splitlines()),
     }
@@ -75,7 +75,7 @@ def is_as_before(process: psutil.Process, before: dict[str, int]) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while (more := grown(process, before)) and time.monotonic() < deadline:
         time.sleep(0.2)
-    assert not more
+    assert not more, sorted(thread_names(process))
 
 
 @pytest.mark.slow
