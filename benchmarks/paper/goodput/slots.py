@@ -161,11 +161,21 @@ class Slots:
         slot = self.reached[runs]
         ready = self.ready[runs]
         everyone = ready.any(axis=1) & (self._naming(runs, slot) | ~ready).all(axis=1)
-        due = self._in_grace(runs) & (self.last[runs] > 0) & (everyone | (now_ns >= self.due_ns(runs)))
+        ends = everyone | (now_ns >= self.due_ns(runs)) | self._is_beyond_last_slot(runs)
+        due = self._in_grace(runs) & (self.last[runs] > 0) & ends
         if not due.any():
             return cast(np.ndarray, due)
         self._close(runs[due], now_ns[due])
         return cast(np.ndarray, due)
+
+    def _is_beyond_last_slot(self, runs: Array) -> Array:
+        """Return where a quorum has trained the steps of a slot after the last (R5)."""
+        slot = self.reached[runs]
+        beyond: Array = slot == self.last[runs]
+        if not beyond.any():  # Counting votes after every event would be slow.
+            return beyond
+        ready = self.ready[runs].sum(axis=1)
+        return beyond & (ready > 0) & (self._votes(runs, slot + 1) >= self._quorum[runs, ready])
 
     def _close(self, runs: Array, now_ns: Array) -> None:
         slot = self.reached[runs]
