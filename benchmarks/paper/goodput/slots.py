@@ -161,21 +161,20 @@ class Slots:
         slot = self.reached[runs]
         ready = self.ready[runs]
         everyone = ready.any(axis=1) & (self._naming(runs, slot) | ~ready).all(axis=1)
-        ends = everyone | (now_ns >= self.due_ns(runs)) | self._is_beyond_last_slot(runs)
+        ends = everyone | (now_ns >= self.due_ns(runs)) | self._has_trained_beyond_last_slot(runs)
         due = self._in_grace(runs) & (self.last[runs] > 0) & ends
         if not due.any():
             return cast(np.ndarray, due)
         self._close(runs[due], now_ns[due])
         return cast(np.ndarray, due)
 
-    def _is_beyond_last_slot(self, runs: Array) -> Array:
-        """Return where a quorum has trained the steps of a slot after the last (R5)."""
+    def _has_trained_beyond_last_slot(self, runs: Array) -> Array:
+        """Return where a slot after the last would have its quorum (R5)."""
         slot = self.reached[runs]
-        beyond: Array = slot == self.last[runs]
-        if not beyond.any():  # Counting votes after every event would be slow.
-            return beyond
-        ready = self.ready[runs].sum(axis=1)
-        return beyond & (ready > 0) & (self._votes(runs, slot + 1) >= self._quorum[runs, ready])
+        is_last: Array = slot == self.last[runs]
+        if not is_last.any():  # Most events come earlier, and need no count of votes.
+            return is_last
+        return is_last & self._has_quorum(runs, slot + 1)
 
     def _close(self, runs: Array, now_ns: Array) -> None:
         slot = self.reached[runs]
@@ -190,12 +189,16 @@ class Slots:
         votes: Array = (self.ready[runs] & np.where(self._locked[runs, None], locked, clocks)).sum(axis=1)
         return votes
 
+    def _needed(self, runs: Array) -> Array:
+        return cast(np.ndarray, self._quorum[runs, self.ready[runs].sum(axis=1)])
+
+    def _has_quorum(self, runs: Array, slot: Array) -> Array:
+        return cast(np.ndarray, self.ready[runs].any(axis=1) & (self._votes(runs, slot) >= self._needed(runs)))
+
     def _open_due(self, runs: Array, now_ns: Array) -> Array:
         slot = self.reached[runs] + 1
-        ready = self.ready[runs].sum(axis=1)
-        needed = self._quorum[runs, ready]
         busy = self.busy[runs, slot % self._fragments[runs]]
-        due: Array = (slot <= self.last[runs]) & (ready > 0) & ~busy & (self._votes(runs, slot) >= needed)
+        due: Array = (slot <= self.last[runs]) & ~busy & self._has_quorum(runs, slot)
         if not due.any():
             return due
         runs = runs[due]
@@ -203,7 +206,7 @@ class Slots:
         now_ns = now_ns[due]
         late = self._in_grace(runs)
         self._close(runs[late], now_ns[late])
-        self._open(runs, slot, now_ns, needed[due])
+        self._open(runs, slot, now_ns, self._needed(runs))
         return due
 
     def _open(self, runs: Array, slot: Array, now_ns: Array, needed: Array) -> None:
@@ -231,7 +234,7 @@ class Slots:
         """Return the step time of the K-th fastest ready learner, or infinity if none has been timed."""
         timed_learners = self.ready[runs] & (self._step_ns.count[runs] > 0)
         steps_ns = np.sort(np.where(timed_learners, self._step_ns.value[runs], np.inf), axis=1)
-        place = np.minimum(self._quorum[runs, self.ready[runs].sum(axis=1)], timed_learners.sum(axis=1))
+        place = np.minimum(self._needed(runs), timed_learners.sum(axis=1))
         kth: Array = steps_ns[np.arange(len(runs)), np.maximum(place, 1) - 1]
         return kth
 
