@@ -15,7 +15,7 @@ import pytest
 import atoll
 from atoll.common.host.memory_limits import FreeSpace, free_memory
 from atoll.errors import JoinError
-from atoll.protocol.site_link import shared_memory
+from atoll.learner.exchange import host_memory
 from atoll.protocol.site_link.shared_memory import SharedMemory, create_file, make_plan
 from tests.support.joining import serving, small_model
 from tests.support.paths import ROOT
@@ -73,11 +73,13 @@ def test_room__of_a_system_that_tells_nothing__is_not_known(tmp_path: Path) -> N
 def test_too_little_memory__join_says_so_and_leaves_nothing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     address = serving(start)
     monkeypatch.setattr(
-        shared_memory, "free_memory", lambda: FreeSpace(1000, "the memory limit of this job (memory.max)")
+        host_memory, "free_memory", lambda: FreeSpace(1000, "the memory limit of this job (memory.max)")
     )
     gc.collect()  # garbage of earlier tests would close its files during this one
     before = len(os.listdir("/proc/self/fd"))
-    with pytest.raises(JoinError, match=r"needs 0\.0 MiB of shared memory .* \(memory\.max\) has 0\.0 MiB left; give"):
+    with pytest.raises(
+        JoinError, match=r"needs 0\.0 MiB of extra host memory .* \(memory\.max\) has 0\.0 MiB left; give"
+    ):
         atoll.join(*small_model(), address=address, name="a", timeout_s=30.0)
     assert len(os.listdir("/proc/self/fd")) == before
     monkeypatch.undo()

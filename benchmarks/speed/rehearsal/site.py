@@ -10,10 +10,10 @@ import numpy as np
 
 from atoll.learner.exchange.model_fragments import LocalBuffers
 from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.machine_memory import bytes_by_machine
 from atoll.learner.ranks.routes import routes_of, sent_values
 from atoll.learner.ranks.union import Holding, assign_roles
 from atoll.protocol.config import INTERVAL, RunConfig
-from atoll.protocol.site_link.shared_memory import plan_of
 from atoll.tensors.layout import PAYLOAD_BYTES, Layout, make_layout
 from benchmarks.speed.rehearsal.jobs import MACHINE_RANKS
 
@@ -37,14 +37,13 @@ class Site:
         return [count / sum(self.layout.fragment_sizes) for count in values.values()]
 
     def sockets(self) -> list[int]:
-        """Return each rank's connections for blocks."""
+        """Return each rank's connections for blocks to other machines."""
         return [(route.source is not None) + len(route.replicas) + len(route.served) for route in self._routes]
 
     def host_bytes(self) -> int:
-        """Return Atoll's memory on the machine of rank 0: the agent's, and each rank's anchors, uploads and inboxes."""
-        shares = (Share(self.layout, role.blocks).own for role in self._roles[:MACHINE_RANKS])
-        own = (plan_of(share, self._config).total_bytes + sum(share.payload_sizes("bf16")) for share in shares)
-        return plan_of(self.layout, self._config).total_bytes + sum(own)
+        """Return Atoll's memory on the machine of rank 0, as `join` states it."""
+        blocks = [role.blocks for role in self._roles]
+        return bytes_by_machine(self.layout, self._config, self._routes, blocks, self._machines)[self._machines[0]]
 
     def serving_ms(self) -> float:
         """Measure what the blocks of other machines cost rank 1 in a step with a capture and an update.

@@ -21,12 +21,13 @@ from atoll.learner.backend import ModelBackend
 from atoll.learner.data.usage import DataChoice, data_choice_of
 from atoll.learner.exchange.action_executor import ActionExecutor
 from atoll.learner.exchange.driver import Driver
+from atoll.learner.exchange.host_memory import check_single_process
 from atoll.learner.exchange.model_fragments import FastCopies, ModelFragments
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.notes import forget_notes, inform, note
 from atoll.learner.options import JoinOptions, check_waits
-from atoll.learner.process.connection import CheckRanks, Connection, connect, no_other_ranks, run_over
+from atoll.learner.process.connection import CheckMemory, CheckRanks, Connection, connect, no_other_ranks, run_over
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
 from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.recipe_share import LoopShare, fetch_sites, share_of_loop, share_of_program
@@ -36,7 +37,6 @@ from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.plan import describe_plan
 from atoll.protocol.recipe import Recipe
 from atoll.protocol.site_link.agent_pipe import Setup
-from atoll.protocol.site_link.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_known_to_be_over, is_path, is_ticket, site_of, source_of
 from atoll.protocol.wire_limits import check_specs_fit
@@ -100,7 +100,7 @@ def join_run(
 
     prepare_process()
     prepared = prepare_join(backend.specs(), arguments)
-    return start_driver(backend, prepared, attach)
+    return start_driver(backend, prepared, attach, check_single_process)
 
 
 def prepare_process() -> None:
@@ -214,12 +214,13 @@ def start_driver(
     backend: ModelBackend,
     prepared: PreparedJoin,
     attach: Callable[[Connection, Timers], ActionExecutor],
+    check_memory: CheckMemory,
     check_ranks: CheckRanks = no_other_ranks,
 ) -> Driver:
     """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
     timers = Timers()
     offline_timeout_s = prepared.options.offline_timeout_s
-    connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers, check_ranks)
+    connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers, check_memory, check_ranks)
     try:
         executor = attach(connection, timers)
         driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)
@@ -312,12 +313,9 @@ def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
 
 
 def _log_joined(connection: Connection, backend: ModelBackend, progress: float) -> None:
-    layout = connection.layout
     settings = connection.settings
-    shared_bytes = plan_of(layout, settings).total_bytes
-    anchor_bytes = sum(layout.payload_sizes(settings.payload))
-    memory = format_quantity(shared_bytes + anchor_bytes, "size")
+    memory = format_quantity(connection.host_bytes, "size")
     joined = f"joined run {settings.run_id} as {connection.setup.name!r}, at {progress:.0%}"
     lr_scale = connection.welcome.progress.lr_scale
-    inform(f"{joined}; {backend.describe()}, {memory} of extra host memory")
+    inform(f"{joined}; {backend.describe()}, up to {memory} of extra host memory on this machine")
     inform(f"the plan is {describe_plan(connection.welcome.plan, lr_scale)}")

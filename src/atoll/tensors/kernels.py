@@ -19,6 +19,8 @@ type Payload = np.ndarray
 """uint16 (bf16) or float32, 1-D, contiguous."""
 LIBRARY = "atoll.tensors._kernels"
 BLOCK_VALUES = 65_536
+SCRATCH_VALUES = 262_144
+"""Size of a temporary copy that stays in a core's cache."""
 GROUP_LEVELS = 64
 """`pack` takes a multiple of this many levels."""
 SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)
@@ -177,14 +179,28 @@ def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:
     _library.atoll_capture(address(theta), address(anchor), _is_fp32(sent), len(theta), address(sent))
 
 
-def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | None, keep: float = 1.0) -> None:
+def rebase(
+    theta: np.ndarray,
+    anchor: Payload,
+    update: Payload,
+    sent: Payload | None,
+    keep: float = 1.0,
+    *,
+    store_anchor: bool = True,
+) -> None:
     """Apply an update in place, and keep the learner's unmerged work on top of it (R7).
 
         theta  = update + ((theta - anchor) - sent) * keep
         anchor = update
 
-    `sent` is the learner's contribution if the update contains it, and None otherwise.
+    `sent` is the learner's contribution if the update contains it, and None otherwise. Without `store_anchor`, the
+    anchor is only read, so that other processes can share it.
     """
+    if not store_anchor:
+        for start in range(0, len(theta), SCRATCH_VALUES):
+            span = slice(start, start + SCRATCH_VALUES)
+            rebase(theta[span], anchor[span].copy(), update[span], None if sent is None else sent[span], keep)
+        return
     sent_address = None if sent is None else address(sent)
     _library.atoll_rebase(
         address(theta), address(anchor), address(update), sent_address, _is_fp32(update), len(theta), keep

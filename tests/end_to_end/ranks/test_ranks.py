@@ -50,7 +50,7 @@ SLICED = LONG | {"bits": 2, "fragments": 4}
     *(pytest.param(*case, marks=pytest.mark.slow) for case in (
         ("fsdp", 2, {}, {}), ("hsdp", 4, FAR | WIDE, {"bits": 2, "fragments": 4}), ("tp", 2, FAR | WIDE, SLICED),
         ("fsdp", 2, LATE | WIDE, SLICED), ("ddp", 2, LATE | FAR, LONG), ("fsdp", 2, LATE | FAR, LONG),
-        ("plain", 1, LATE, LONG),
+        ("plain", 1, LATE, LONG), ("ddp", 4, LATE | FAR | WIDE, SLICED), ("hsdp", 4, LATE | WIDE, SLICED),
     )),
 ], indirect=["served"])  # fmt: skip
 def test_ranks__are_one_learner__that_ends_with_equal_bits_on_all(

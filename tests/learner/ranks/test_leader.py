@@ -14,7 +14,8 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.errors import ConfigError, RunError
+from atoll.common.host.memory_limits import FreeSpace
+from atoll.errors import ConfigError, JoinError, RunError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.file_stream import LeasedStream
 from atoll.learner.data.sources import names_of
@@ -28,6 +29,7 @@ from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.rendezvous import Connections
+from atoll.learner.ranks.replica_copies import SecondaryFragments
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import ReadLine
 from atoll.testing.waiting import wait_for
@@ -172,6 +174,25 @@ def test_a_rank_reports_its_error_late__rank_0_waits_for_it(address: str, tmp_pa
     assert tape_lines(tmp_path / "run", "sessionendline")[0]["reason"] == ["failed", "KeyError on rank 1"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("full_machine", [0, 1, 5])
+def test_a_machine_without_memory_for_all_its_ranks__fails_the_join(address: str, monkeypatch, full_machine) -> None:
+    current = threading.local()
+    init = Connections.__init__
+
+    def remember_rank(own: Connections, rank: int, *arguments: Any) -> None:
+        current.rank = rank
+        init(own, rank, *arguments)
+
+    def free_memory() -> FreeSpace:
+        return FreeSpace(10 if current.rank // MACHINE_RANKS == full_machine else 2**30, "this container")
+
+    monkeypatch.setattr(Connections, "__init__", remember_rank)
+    monkeypatch.setattr("atoll.learner.exchange.host_memory.free_memory", free_memory)
+    with pytest.raises(JoinError, match=r"needs .* of extra host memory on .*, and this container has .* left; give"):
+        train(address, add_a_little)
+
+
 def add_a_little(rank: int, model: nn.ParameterList) -> None:
     for weight in model:
         weight.add_(0.01)
@@ -257,7 +278,9 @@ def test_a_copy_that_fails_in_the_background__ends_all_ranks(
     def change(number: int, model: nn.ParameterList) -> None:
         if number == victim:
             fragments = ranks[number].local.fragments
-            if method == "read":
+            if method == "read" and isinstance(fragments, SecondaryFragments):
+                monkeypatch.setattr(fragments._primary, "request", fail)
+            elif method == "read":
                 monkeypatch.setattr(fragments._memory, "read", fail)
             else:
                 monkeypatch.setattr(fragments, "begin_capture", lambda _: PendingCopy(Mock(synchronize=fail), int))
@@ -290,7 +313,7 @@ def test_replicas__pass_updates_on__so_that_the_first_machine_sends_each_once(st
     results = train(address, lambda _, model: [each.add_(torch.arange(64) / 99) for each in model], connections=ranks)
     assert all(torch.equal(values, results[0][0]) and values.max() > 1 for values, _ in results)
     sent = [sum(Traffic.block_bytes[link] for link in ranks[rank]._block_links) for rank in range(RANKS)]
-    assert [each / sent[1] for each in sent] == [0, 1, 3, 0, 3, 0, 1, 0, 1, 0, 1, 0]
+    assert [each / sent[1] for each in sent] == [0, 1, 2, 0, 2, 0, 0, 0, 0, 0, 0, 0]
 
 
 @pytest.mark.parametrize("victim", [2, 4, 11])

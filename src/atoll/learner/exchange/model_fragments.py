@@ -11,7 +11,7 @@ training. This *plain* path works on every device; `FastCopies` replaces it wher
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, assert_never
+from typing import NamedTuple, Protocol, assert_never
 
 import ml_dtypes  # noqa: F401  (the codec would import it during the join, while the syncer waits)
 import numpy as np
@@ -48,6 +48,9 @@ class FastCopies(Protocol):
     def allocate(self, size_bytes: int) -> np.ndarray:
         """Return host memory that the device can access."""
 
+    def pin(self, memory: memoryview) -> None:
+        """Make existing host memory accessible to the device."""
+
     def supports(self, fragment: Fragment) -> bool:
         """Return whether all tensors of the fragment are on the device."""
 
@@ -55,9 +58,29 @@ class FastCopies(Protocol):
         """Start `ModelFragments.capture`."""
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, action: ApplyUpdate
+        self,
+        fragment: Fragment,
+        update: np.ndarray,
+        anchor: np.ndarray,
+        sent: np.ndarray | None,
+        action: ApplyUpdate,
+        *,
+        store_anchor: bool = True,
     ) -> PendingCopy:
-        """Start `ModelFragments.apply`, on any thread and at any time. Only the copy's end may access the model."""
+        """Start `ModelFragments.apply`, on any thread and at any time. Only the copy's end may access the model.
+
+        With `store_anchor`, the update replaces `anchor`. Otherwise all three payloads are only read.
+        """
+
+
+class UpdateInputs(NamedTuple):
+    """The payloads from which an update computes the model's new values."""
+
+    update: np.ndarray
+    anchor: np.ndarray | None
+    """None if the model adopts the update."""
+    sent: np.ndarray | None
+    """The learner's contribution; None unless the update contains it."""
 
 
 def host_memory(fast: FastCopies | None, size_bytes: int) -> np.ndarray:
@@ -116,6 +139,9 @@ class ModelFragments:
     differences, so that their average is a valid statistic whatever anchors the learners had (R29).
     """
 
+    keeps_anchors = True
+    """False if another rank keeps them, so that this one must only read the inputs of an update."""
+
     def __init__(
         self,
         backend: ModelBackend,
@@ -132,6 +158,8 @@ class ModelFragments:
         self._anchors: dict[int, np.ndarray] = {}
         self._anchor_writes: dict[int, Completion | None] = {}
         """For each fragment, the background copy that may still be writing its anchor."""
+        self._verified_fragments: set[int] = set()
+        """Fragments whose first values were read back from the model."""
         self._fast_fragments: set[int] = set()
         """Fragments that `fast` supported at their last access. An update may begin while the model is in use."""
         self.is_quantized: dict[int, bool] = {}
@@ -177,10 +205,21 @@ class ModelFragments:
         if self._fast is None or is_first_or_last or index not in self._fast_fragments:
             # The plain path has no background work. It applies the whole update when the copy ends.
             return PendingCopy(None, partial(self.apply, action))
-        sent = self._upload(index) if action.subtract_sent else None
-        copy = self._fast.apply(self._layout.fragments[index], self._inbox(action), self._anchors[index], sent, action)
+        update, anchor, sent = self._inputs(action)
+        assert anchor is not None
+        fragment = self._layout.fragments[index]
+        copy = self._fast.apply(fragment, update, anchor, sent, action, store_anchor=self.keeps_anchors)
         self._anchor_writes[index] = copy.event
         return copy
+
+    def _inputs(self, action: ApplyUpdate) -> UpdateInputs:
+        anchor = None if action.mode is ApplyMode.ADOPT else self._anchor_payload(action.fragment)
+        sent = self._upload(action.fragment) if action.subtract_sent else None
+        return UpdateInputs(self._inbox(action), anchor, sent)
+
+    def _holds(self, index: int) -> bool:
+        """Return whether this process has any values of a fragment."""
+        return bool(self._layout.fragments[index].tensors)
 
     # ------------------------------------------------------------ the plain path
 
@@ -222,57 +261,77 @@ class ModelFragments:
         return encode_fragment(values, fragment, action.payload, target)
 
     def apply(self, action: ApplyUpdate) -> None:
-        """Apply the update in an inbox and make it the anchor (R7)."""
-        index = action.fragment
-        fragment = self._layout.fragments[index]
+        """Apply the update in an inbox and make it the anchor (R7).
+
+        All ranks of a machine do this at the same time, so each holds at most one copy of the fragment in fp32.
+        """
+        fragment = self._layout.fragments[action.fragment]
         self._record_support(fragment)
-        update = self._inbox(action)
-        sent = self._upload(index) if action.subtract_sent else None
-        is_rebase = action.mode is ApplyMode.REBASE
-        has_anchor_format = index in self._anchors and len(self._anchor_payload(index)) == len(update)
-        if is_rebase and has_anchor_format:
-            self._rebase(fragment, update, sent, action.kept_share)
+        inputs = self._inputs(action)
+        if action.mode is ApplyMode.REBASE and self._have_usual_format(fragment, inputs):
+            self._rebase(fragment, inputs, action.kept_share)
             return
-        # The rebase kernel needs update and anchor in one format, but a run's last update is always in fp32.
-        unmerged = action.kept_share * self._unmerged_change(fragment, sent) if is_rebase else None
-        self._write(fragment, update, unmerged)
-        if not has_anchor_format:
-            self._anchors[index] = host_memory(None if action.exact else self._fast, len(update))
+        written_sample = self._write(fragment, inputs, action)
+        if fragment.index not in self._verified_fragments:
+            self._check_written(fragment, written_sample)
+            self._verified_fragments.add(fragment.index)
+        if self.keeps_anchors:
+            self._store_anchor(action, inputs.update)
+
+    def _have_usual_format(self, fragment: Fragment, inputs: UpdateInputs) -> bool:
+        """Return whether the rebase kernel can read these payloads. A run's last update is always in fp32."""
+        usual_bytes = fragment.payload_bytes(self._payload)
+        return all(len(payload) == usual_bytes for payload in inputs if payload is not None)
+
+    def _write(self, fragment: Fragment, inputs: UpdateInputs, action: ApplyUpdate) -> np.ndarray:
+        """Set the model's fragment to the update plus any unmerged change. Returns a sample of the new values."""
+        if action.mode is ApplyMode.REBASE:
+            values = self._rebased_values(fragment, inputs, action.kept_share)
+        else:
+            values = self._decode(inputs.update, fragment)
+        self._backend.write(fragment, values)
+        return values[:: odd_stride(fragment.size, READ_BACK_VALUES)].copy()
+
+    def _rebased_values(self, fragment: Fragment, inputs: UpdateInputs, kept_share: float) -> np.ndarray:
+        """Return update + kept_share * (theta - anchor - sent), and the new buffers, for payloads of any format."""
+        assert inputs.anchor is not None
+        values = self.theta(fragment.index)
+        parameters, buffers = np.split(values, [fragment.parameters.size])
+        for subtracted in (inputs.anchor, inputs.sent):
+            if subtracted is not None:
+                parameters -= self._views(subtracted, fragment)[0]
+        parameters *= kept_share
+        new_parameters, new_buffers = self._views(inputs.update, fragment)
+        parameters += new_parameters
+        buffers[:] = new_buffers
+        return values
+
+    def _store_anchor(self, action: ApplyUpdate, update: np.ndarray) -> None:
+        index = action.fragment
+        if index not in self._anchors or len(self._anchor_payload(index)) != len(update):
+            self._anchors[index] = self._allocate_anchor(action, len(update))
         self._anchors[index][:] = update
 
-    def _unmerged_change(self, fragment: Fragment, sent: np.ndarray | None) -> np.ndarray:
-        """Return theta - anchor - sent of the fragment's parameters."""
-        change = self.theta(fragment.index)
-        change -= self.anchor(fragment.index)
-        if sent is not None:
-            change -= self._decode(sent, fragment)
-        return change[: fragment.parameters.size]
-
-    def _write(self, fragment: Fragment, update: np.ndarray, unmerged: np.ndarray | None) -> None:
-        """Set the model's fragment to the update plus any unmerged change. The first write is read back and checked."""
-        values = self._decode(update, fragment)
-        if unmerged is not None:
-            values[: len(unmerged)] += unmerged
-        self._backend.write(fragment, values)
-        if fragment.index not in self._anchors:
-            self._check_written(fragment, values)
+    def _allocate_anchor(self, action: ApplyUpdate, size_bytes: int) -> np.ndarray:
+        return host_memory(None if action.exact else self._fast, size_bytes)
 
     def revert(self, index: int) -> None:
         """Reset the fragment to its anchor."""
         self._backend.write(self._layout.fragments[index], self.anchor(index))
 
-    def _rebase(self, fragment: Fragment, payload: np.ndarray, sent: np.ndarray | None, kept_share: float) -> None:
-        """Apply the update in `payload` in place, keep `kept_share` of the unmerged change, and replace the anchor."""
-        update, new_buffers = self._split(payload, fragment)
-        anchor, anchor_buffers = self._split(self._anchor_payload(fragment.index), fragment)
+    def _rebase(self, fragment: Fragment, inputs: UpdateInputs, kept_share: float) -> None:
+        """Apply an update in place, keep `kept_share` of the unmerged change, and replace the anchor."""
+        assert inputs.anchor is not None
+        update, new_buffers = self._split(inputs.update, fragment)
+        anchor, anchor_buffers = self._split(inputs.anchor, fragment)
         merged = None
         base_buffers = anchor_buffers
-        if sent is not None:
-            merged, base_buffers = self._split(sent, fragment)
+        if inputs.sent is not None:
+            merged, base_buffers = self._split(inputs.sent, fragment)
 
         def rebase_parameters(theta: np.ndarray, span: slice) -> None:
             merged_span = None if merged is None else merged[span]
-            kernels.rebase(theta, anchor[span], update[span], merged_span, kept_share)
+            kernels.rebase(theta, anchor[span], update[span], merged_span, kept_share, store_anchor=self.keeps_anchors)
 
         def rebase_buffers(theta: np.ndarray, span: slice) -> None:
             new = new_buffers[span]
@@ -282,7 +341,8 @@ class ModelFragments:
 
         self._visit(fragment.parameters, rebase_parameters, write=True)
         self._visit(fragment.buffers, rebase_buffers, write=True)
-        anchor_buffers[:] = new_buffers
+        if self.keeps_anchors:
+            anchor_buffers[:] = new_buffers
 
     def _visit(self, part: Fragment, work: Callable[[np.ndarray, slice], None], *, write: bool) -> None:
         """Call `work(values, span)` until the whole part is covered. `span` locates the values in the flat part.
@@ -299,10 +359,10 @@ class ModelFragments:
         if write:
             self._backend.write(part, values)
 
-    def _check_written(self, fragment: Fragment, values: np.ndarray) -> None:
-        """Raise RunError unless the model holds these values, up to the rounding of its dtypes."""
+    def _check_written(self, fragment: Fragment, sample: np.ndarray) -> None:
+        """Raise RunError unless the model holds this sample from `_write`, up to the rounding of its dtypes."""
         stride = odd_stride(fragment.size, READ_BACK_VALUES)
-        equal = np.isclose(self._read(fragment)[::stride], values[::stride], rtol=2**-7, atol=1e-4)
+        equal = np.isclose(self._read(fragment)[::stride], sample, rtol=2**-7, atol=1e-4)
         if not equal.all():
             first_wrong = int(equal.argmin()) * stride
             raise RunError(
@@ -344,6 +404,10 @@ class ModelFragments:
 
     def _decode(self, raw: np.ndarray, fragment: Fragment) -> np.ndarray:
         return decode_fragment(raw, fragment, fragment.payload_of(len(raw), self._payload))
+
+    def _views(self, raw: np.ndarray, fragment: Fragment) -> tuple[np.ndarray, np.ndarray]:
+        """Return views of the parameters and of the buffers in a payload of either format."""
+        return split_payload(raw, fragment, fragment.payload_of(len(raw), self._payload))
 
     def _split(self, raw: np.ndarray, fragment: Fragment) -> tuple[kernels.Payload, np.ndarray]:
         """Return views of a payload's parameters and of its buffers. The kernels take bf16 as uint16."""

@@ -3,6 +3,8 @@
 The device only takes a snapshot, or adds an array. Threads do the rest of the arithmetic.
 """
 
+from functools import partial
+
 import numpy as np
 
 from atoll.common.thread_pool import SerialWorker
@@ -28,6 +30,9 @@ class BackgroundCopies:
     def allocate(self, size_bytes: int) -> np.ndarray:
         return np.zeros(size_bytes, dtype=np.uint8)
 
+    def pin(self, memory: memoryview) -> None:
+        """Do nothing, because only the host reads that memory."""
+
     def supports(self, fragment: Fragment) -> bool:
         return not fragment.buffers.tensors
 
@@ -41,13 +46,21 @@ class BackgroundCopies:
         return PendingCopy(TransferEvent(done), lambda: None)
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, action: ApplyUpdate
+        self,
+        fragment: Fragment,
+        update: np.ndarray,
+        anchor: np.ndarray,
+        sent: np.ndarray | None,
+        action: ApplyUpdate,
+        *,
+        store_anchor: bool = True,
     ) -> PendingCopy:
         # A rebase is `keep * theta + shift`. The host computes the shift by rebasing zeros, and the device the rest.
         shift = np.zeros(fragment.size, dtype=np.float32)
         keep = action.kept_share if action.mode is ApplyMode.REBASE else 0.0
         merged = None if sent is None else sent.view(self._dtype)
+        rebase = partial(kernels.rebase, store_anchor=store_anchor)
         done = self._update_worker.submit(
-            kernels.rebase, shift, anchor.view(self._dtype), update.view(self._dtype), merged, keep
+            rebase, shift, anchor.view(self._dtype), update.view(self._dtype), merged, keep
         )
         return PendingCopy(TransferEvent(done), lambda: self._backend.write(fragment, shift, keep))

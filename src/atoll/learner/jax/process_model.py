@@ -16,13 +16,14 @@ from atoll.learner.jax.background_copies import BackgroundCopies
 from atoll.learner.join import prepare_process
 from atoll.learner.machine.events import ModelAction
 from atoll.learner.notes import note
-from atoll.learner.ranks.block_copies import BlockFragments
-from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.rendezvous import Connections
+from atoll.learner.ranks.replica_copies import fragments_of_rank
+from atoll.learner.ranks.shared_buffers import ReplicaLinks
 from atoll.learner.ranks.union import Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
@@ -45,15 +46,15 @@ class ProcessModel:
         share: Share,
         settings: RunConfig,
         plan: Plan,
-        memory: SharedMemory | RemoteBlocks,
+        memory: SharedMemory | RemoteBlocks | None,
         constants: Mapping[str, bytes],
         *,
         leads: bool,
+        replicas: ReplicaLinks | None,
     ) -> None:
-        payload = settings.payload
         self.share = share
-        blocks = memory if isinstance(memory, RemoteBlocks) else Blocks(share, payload, memory)
-        self._fragments = BlockFragments(self.backend, share, payload, blocks, BackgroundCopies(self.backend, payload))
+        fast = BackgroundCopies(self.backend, settings.payload)
+        self._fragments = fragments_of_rank(self.backend, share, settings, memory, replicas, fast)
 
     def begin(self, action: ModelAction) -> PendingCopy:
         return self._fragments.begin(action)

@@ -33,6 +33,8 @@ from atoll.tensors.layout import Layout
 
 _log = logging.getLogger("atoll")
 PAUSED_WAKE_S = 0.25
+CheckMemory = Callable[[Layout, RunConfig], int]
+"""Raises JoinError if a machine of the learner lacks memory. Returns the bytes that this machine needs."""
 CheckRanks = Callable[[Termination], None]
 """Contacts a learner's other ranks during a wait without a time limit, and passes their SIGTERM on to the argument."""
 
@@ -51,9 +53,13 @@ class Connection(NamedTuple):
     """The Welcome and any later messages, for the state machine."""
     settings: RunConfig
     layout: Layout
+    host_bytes: int
+    """The memory that the learner needs on this machine, at its peak."""
 
 
-def connect(setup: Setup, deadline_s: float, timers: Timers, check_ranks: CheckRanks = no_other_ranks) -> Connection:
+def connect(
+    setup: Setup, deadline_s: float, timers: Timers, check_memory: CheckMemory, check_ranks: CheckRanks
+) -> Connection:
     """Join the run as `setup` says, until `deadline_s` by time.monotonic(). Raises JoinError with the remedy."""
     client = AgentClient(setup)
     try:
@@ -63,11 +69,12 @@ def connect(setup: Setup, deadline_s: float, timers: Timers, check_ranks: CheckR
         assert isinstance(welcome, Welcome)
         settings = RunConfig.from_dict(dict(welcome.settings))
         layout = settings.layout_of(setup.tensors)
+        host_bytes = check_memory(layout, settings)
         client.memory.reserve(plan_of(layout, settings))
     except BaseException:
         client.abandon()
         raise
-    return Connection(setup, client, welcome, events, settings, layout)
+    return Connection(setup, client, welcome, events, settings, layout, host_bytes)
 
 
 def run_over(address: str, reason: str) -> RunOverError:

@@ -16,6 +16,7 @@ from atoll.learner.arguments import JoinArguments, loop_batch_of
 from atoll.learner.endings import report_failed_join
 from atoll.learner.exchange.action_executor import ActionExecutor
 from atoll.learner.exchange.driver import Rank
+from atoll.learner.exchange.host_memory import check_host_memory, check_single_process
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.join import prepare_join, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
@@ -47,10 +48,13 @@ from atoll.learner.pytorch.solo import SoloLearner
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
+from atoll.learner.ranks.machine_memory import bytes_by_machine
 from atoll.learner.ranks.rendezvous import Connections
+from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Role, assign_roles
-from atoll.protocol.config import length_of
+from atoll.protocol.config import RunConfig, length_of
 from atoll.protocol.ticket import is_off
+from atoll.tensors.layout import Layout
 
 type Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
@@ -184,7 +188,7 @@ def _start_rank(
             # A single process is a learner with one rank. Its role lists all tensors and blocks of the model.
             [role] = assign_roles([local.holding])
             prepared = prepare_join(role.tensors, arguments, optimizer=local.traits)
-        driver = start_driver(local.backend, prepared, partial(_attach, local, role))
+        driver = start_driver(local.backend, prepared, partial(_attach, local, role), partial(_check_memory, role))
         return local, driver
     connections = Connections(group.rank, group.all_gather)
     leads = group.rank == 0
@@ -217,6 +221,16 @@ def _check_and_wrap_model(
         warn_of_unknown_decay(optimizers)
         warn_of_fixed_lr(optimizers)
     return local
+
+
+@_without_garbage_collection()
+def _check_memory(role: Role, layout: Layout, settings: RunConfig) -> int:
+    """Check the memory of a single process, and return its size in bytes. If it holds blocks, it needs a rank's."""
+    if Share(layout, role.blocks).own == layout:
+        return check_single_process(layout, settings)
+    [needed_bytes] = bytes_by_machine(layout, settings, [BlockRoute()], [role.blocks], ["this"]).values()
+    check_host_memory(needed_bytes)
+    return needed_bytes
 
 
 @_without_garbage_collection()

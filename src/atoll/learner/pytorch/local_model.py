@@ -25,10 +25,11 @@ from atoll.learner.pytorch.names import set_constants
 from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
 from atoll.learner.pytorch.parallel.parallelism import batch_peers
-from atoll.learner.ranks.block_copies import BlockFragments
-from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.ranks.replica_copies import fragments_of_rank
+from atoll.learner.ranks.shared_buffers import ReplicaLinks
 from atoll.learner.ranks.union import KEEP_NAMES, Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
@@ -86,10 +87,11 @@ class LocalModel:
         share: Share,
         settings: RunConfig,
         plan: Plan,
-        memory: SharedMemory | RemoteBlocks,
+        memory: SharedMemory | RemoteBlocks | None,
         constants: Mapping[str, bytes],
         *,
         leads: bool,
+        replicas: ReplicaLinks | None = None,
         alone: bool = False,
     ) -> None:
         """Choose the copy path, and write the run's integer tensors.
@@ -98,9 +100,10 @@ class LocalModel:
             share: The blocks of each fragment that this rank holds.
             settings: The run's settings.
             plan: The run's plan.
-            memory: The agent's buffers, or the link to them.
+            memory: The agent's buffers, or the link to them. A secondary on another machine has neither.
             constants: The values of the run's integer tensors.
             leads: Whether this is the learner's first rank.
+            replicas: The links to the replicas on this machine, if there are any.
             alone: Whether it is the learner's only process.
         """
         is_batch_divided = plan.batch_tokens and plan.sites > 1
@@ -119,8 +122,7 @@ class LocalModel:
         if direct is not None:
             self.fragments = ModelFragments(backend, share.whole, payload, direct, fast)
         else:
-            blocks = memory if isinstance(memory, RemoteBlocks) else Blocks(share, payload, memory)
-            self.fragments = BlockFragments(backend, share, payload, blocks, fast)
+            self.fragments = fragments_of_rank(backend, share, settings, memory, replicas, fast)
         set_constants(backend.tensors, dict(self._own_constants(share.whole, constants)))
         self._layout = self._local_layout(share.whole)
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)

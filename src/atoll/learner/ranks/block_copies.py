@@ -93,10 +93,6 @@ class BlockFragments(ModelFragments):
         if self._holds(index):
             super().revert(index)
 
-    def _holds(self, index: int) -> bool:
-        """Return whether this rank has any values of a fragment."""
-        return bool(self._layout.fragments[index].tensors)
-
     def begin_capture(self, index: int) -> PendingCopy:
         """Start a capture, and then copy this rank's blocks into the common upload buffer."""
         captured = super().begin_capture(index) if self._holds(index) else DONE
@@ -137,12 +133,15 @@ class BlockFragments(ModelFragments):
         return PendingCopy(ArrivingUpdate(fetched), end)
 
     def _fetch(self, action: ApplyUpdate) -> PendingCopy:
+        self._read_blocks(action)
+        return super().begin_apply(action)
+
+    def _read_blocks(self, action: ApplyUpdate) -> None:
         index = action.fragment
         # The agent has quantized the contribution in its own memory, so fetch the values that were really sent.
         if action.subtract_sent and self.is_quantized.get(index):
             self._memory.read(index, None, self._payload, self._upload(index))
         self._memory.read(index, action.inbox, self._payload_of(action), self._inbox(action))
-        return super().begin_apply(action)
 
     def _free_buffers(self, action: ApplyUpdate) -> None:
         """Free a fragment's buffers after its final update, because the new fp32 anchor takes twice the memory."""

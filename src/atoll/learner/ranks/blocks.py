@@ -41,9 +41,7 @@ class Share:
     """The blocks that one rank holds of each fragment of the layout `whole`."""
 
     def __init__(self, whole: Layout, blocks: Iterable[Block]) -> None:
-        by_name = defaultdict(list)
-        for block in blocks:
-            by_name[block.name].append(block)
+        by_name = _by_name(blocks)
         self.whole = whole
         self.parts = [list(_parts(fragment, by_name)) for fragment in whole.fragments]
         own = (Fragment(index, tuple(part.own_spec for part in parts)) for index, parts in enumerate(self.parts))
@@ -61,12 +59,41 @@ class Share:
         return uploaded == sum(fragment.size for fragment in self.whole.fragments)
 
 
+def _by_name(blocks: Iterable[Block]) -> dict[str, list[Block]]:
+    by_name = defaultdict(list)
+    for block in blocks:
+        by_name[block.name].append(block)
+    return by_name
+
+
 def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[BlockSlice]:
     for spec, start, _ in fragment.offsets():
         for block in by_name.get(spec.name, ()):
             region = block.region.within(spec.rows) if isinstance(spec, RowSlice) else block.region
             if region.size:
                 yield BlockSlice(block, spec, start, region)
+
+
+class PayloadSizes(NamedTuple):
+    """The bytes of a rank's values in each fragment."""
+
+    usual_bytes: list[int]
+    fp32_bytes: list[int]
+
+
+def payload_sizes(whole: Layout, blocks: Iterable[Block], payload: str) -> PayloadSizes:
+    """Return the sizes of `Share.own`. Rank 0 needs them for all ranks, so this builds no layout."""
+    by_name = _by_name(blocks)
+    sizes = PayloadSizes([], [])
+    for fragment in whole.fragments:
+        parts = list(_parts(fragment, by_name))
+        sizes.usual_bytes.append(sum(part.region.size * _value_bytes(part.spec, payload) for part in parts))
+        sizes.fp32_bytes.append(sum(part.region.size for part in parts) * PAYLOAD_BYTES["fp32"])
+    return sizes
+
+
+def _value_bytes(spec: TensorSpec, payload: str) -> int:
+    return PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
 
 
 class _BlockBytes(NamedTuple):
@@ -125,7 +152,7 @@ class Blocks:
         parameter_values = self._share.whole.fragments[fragment].parameters.size
         own_start = 0
         for block, spec, position, region in self._share.parts[fragment]:
-            value_bytes = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
+            value_bytes = _value_bytes(spec, payload)
             parameters_before = min(position, parameter_values)
             buffers_before = position - parameters_before
             tensor_start = PAYLOAD_BYTES[payload] * parameters_before + value_bytes * buffers_before

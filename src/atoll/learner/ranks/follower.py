@@ -16,6 +16,7 @@ from atoll.learner.data.reader_watch import ReaderWatch
 from atoll.learner.data.site_data import Answers, FollowerData, setup_of
 from atoll.learner.exchange.departure import PLANNED_EXIT, Departure
 from atoll.learner.exchange.driver import BoundaryStatus
+from atoll.learner.exchange.host_memory import check_host_memory
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.join import prepare_join
 from atoll.learner.machine.events import End
@@ -32,6 +33,8 @@ from atoll.learner.ranks.messages import (
     FirstLeases,
     Introduction,
     Leaving,
+    MemoryChecked,
+    MemoryNeeded,
     NextStep,
     Over,
     RankBatch,
@@ -107,24 +110,42 @@ class FollowerRank:
     def _attach(self, role: Role) -> None:
         """Wait until rank 0 has joined the run, and connect this rank's blocks to the agent's memory."""
         self._data_rank = role.data_rank
-        self._log_long_wait()
+        self._check_memory(self._wait_for_welcome())
         [message], descriptor = self._link.receive_with_descriptor()
-        if isinstance(message, StillWaiting):
-            report_event(RunPaused())
-        while isinstance(message, StillWaiting):
-            self._activity.report(was_merged=False)
-            self._send(StillWaiting())
-            [message], descriptor = self._link.receive_with_descriptor()
         session_start = self._raise_if_failed(message)
         self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
         self.settings = RunConfig.from_dict(session_start.settings)
         self.plan = session_start.plan
         share = Share(self.settings.layout_of(role.tensors), role.blocks)
         memory = self._open_memory(share, descriptor)
-        self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)
-        self._executor = RankExecutor(self.local, self._connections.rank, self.timers, self._report_when_stored)
+        replicas = self._connections.replicas
+        constants = session_start.constants
+        self.local.attach(share, self.settings, self.plan, memory, constants, leads=False, replicas=replicas)
+        self._executor = RankExecutor(
+            self.local, self._connections.rank, replicas, self.timers, self._report_when_stored
+        )
         self._resources.callback(self._executor.interrupt, RunError(HAS_LEFT))
         in_background(self._follow_background_orders)
+
+    def _wait_for_welcome(self) -> MemoryNeeded:
+        """Return the first message after the syncer has granted rank 0 a session."""
+        [message] = self._receive()
+        if isinstance(message, StillWaiting):
+            report_event(RunPaused())
+        while isinstance(message, StillWaiting):
+            self._activity.report(was_merged=False)
+            self._send(StillWaiting())
+            [message] = self._link.receive()
+        needed: MemoryNeeded = self._raise_if_failed(message)
+        return needed
+
+    def _check_memory(self, needed: MemoryNeeded) -> None:
+        """Raise JoinError if this is the first rank of a machine that lacks the memory for all its ranks."""
+        machines = self._connections.machines
+        machine = machines[self._connections.rank]
+        if machines.index(machine) == self._connections.rank:
+            check_host_memory(needed.bytes_by_machine[machine])
+        self._send(MemoryChecked())
 
     def _watch_readers(self) -> None:
         """Serve this rank's readers in the middle of a step from now on."""
@@ -156,9 +177,10 @@ class FollowerRank:
         except Exception as error:
             self._background_link.send(Failed.of(error))
 
-    def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:
-        """Map the agent's shared memory or, on another machine, return the network link to it."""
-        if self._connections.remote is not None:
+    def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks | None:
+        """Map the agent's shared memory or, on another machine, return the network link to it. A secondary has none."""
+        machines = self._connections.machines
+        if machines[self._connections.rank] != machines[0]:
             return self._connections.remote
         assert descriptor is not None, "ranks on the agent's machine receive its memory"
         memory = SharedMemory(descriptor)

@@ -18,6 +18,7 @@ from atoll.learner.ranks.messages import LONG_WAIT_S, CaptureStored, EndUpdates,
 from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import HAS_LEFT, Order, RankExecutor, WaitForCapture
 from atoll.learner.ranks.replica_check import check_replicas
+from atoll.learner.ranks.shared_buffers import ReplicaLinks
 from atoll.tensors.bits import PLAIN
 
 
@@ -28,12 +29,15 @@ class GroupExecutor(ActionExecutor):
         group: The other ranks, at step boundaries.
         background: The other ranks, at any time.
         local: The part of the model that rank 0 holds.
+        replicas: Its links to the replicas on its machine, if there are any.
         timers: Receives the time that the training thread spends.
     """
 
-    def __init__(self, group: RankGroup, background: RankGroup, local: RankModel, timers: Timers) -> None:
+    def __init__(
+        self, group: RankGroup, background: RankGroup, local: RankModel, replicas: ReplicaLinks | None, timers: Timers
+    ) -> None:
         super().__init__(self._collect, timers, async_copies=True)
-        self.own = RankExecutor(local, 0, timers, self._collect_when_stored)
+        self.own = RankExecutor(local, 0, replicas, timers, self._collect_when_stored)
         self.is_quantized = False
         """Whether the newest contribution is quantized."""
         self._group = group

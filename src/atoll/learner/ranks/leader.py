@@ -17,6 +17,7 @@ from atoll.errors import RankError, RunError
 from atoll.learner.arguments import JoinArguments, combined_rates
 from atoll.learner.exchange.departure import PLANNED_EXIT, Departure
 from atoll.learner.exchange.driver import BoundaryStatus, Driver
+from atoll.learner.exchange.host_memory import check_host_memory
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.join import PreparedJoin, prepare_join, start_driver
 from atoll.learner.machine.events import End
@@ -26,11 +27,13 @@ from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.feed_links import connect_leader
 from atoll.learner.ranks.group import RankGroup, check_same_skips
 from atoll.learner.ranks.group_executor import GroupExecutor
+from atoll.learner.ranks.machine_memory import bytes_by_machine
 from atoll.learner.ranks.messages import (
     LEFT_ALONE,
     Failed,
     FirstLeases,
     Leaving,
+    MemoryNeeded,
     NextStep,
     Over,
     RankBatch,
@@ -44,6 +47,7 @@ from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_
 from atoll.learner.ranks.routes import busiest_values, routes_of
 from atoll.learner.ranks.union import assign_roles
 from atoll.method.weight_decay import StepDecay
+from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, SiteNetwork
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import PAYLOAD_BYTES, Layout
@@ -62,7 +66,9 @@ class LeaderRank:
         with self._sharing_errors():
             self.local = create()
             prepared = self._distribute_roles(arguments)
-            self._driver: Driver = start_driver(self.local.backend, prepared, self._attach, self._check_ranks)
+            self._driver: Driver = start_driver(
+                self.local.backend, prepared, self._attach, self._check_memory, self._check_ranks
+            )
             with self._driver.boundary():
                 self._end_boundary(None)
         driver = self._driver
@@ -100,6 +106,16 @@ class LeaderRank:
         self._connections.open_route(self._routes[0])
         return prepared
 
+    def _check_memory(self, layout: Layout, settings: RunConfig) -> int:
+        """Let each machine check the memory of all its ranks. Returns the bytes that this machine needs."""
+        machines = self._connections.machines
+        blocks = [role.blocks for role in self._roles]
+        needed_bytes = bytes_by_machine(layout, settings, self._routes, blocks, machines)
+        check_host_memory(needed_bytes[machines[0]])
+        self._group.send(MemoryNeeded(needed_bytes))
+        self._group.answer()
+        return needed_bytes[machines[0]]
+
     def _count_round_values(self, layout: Layout) -> None:
         """Count what the busiest machine moves per round. The run may have left out frozen parameters."""
         names = {tensor.name for tensor in layout.tensors()}
@@ -132,9 +148,11 @@ class LeaderRank:
         self._group.memory = memory
         self._count_round_values(layout)
         share = Share(layout, self._roles[0].blocks)
-        self.local.attach(share, settings, welcome.plan, memory, constants, leads=True)
+        replicas = self._connections.replicas
+        self.local.attach(share, settings, welcome.plan, memory, constants, leads=True, replicas=replicas)
         self._connections.serve(layout, settings.payload, memory)
-        self._executor = GroupExecutor(self._group, RankGroup(self._connections.background_links), self.local, timers)
+        background = RankGroup(self._connections.background_links)
+        self._executor = GroupExecutor(self._group, background, self.local, replicas, timers)
         return self._executor
 
     @property

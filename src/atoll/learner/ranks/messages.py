@@ -44,6 +44,16 @@ class RankMessage(msgspec.Struct, frozen=True):
     """A message from the leader or to it."""
 
 
+class MemoryNeeded(RankMessage, frozen=True):
+    """Precedes `SessionStart`, so that no rank has allocated its buffers yet. Answered with `MemoryChecked`."""
+
+    bytes_by_machine: dict[str, int]
+
+
+class MemoryChecked(RankMessage, frozen=True):
+    """The machines of one rank, or of several, have enough memory."""
+
+
 class SessionStart(RankMessage, frozen=True):
     """The leader has joined. Ranks on the same machine also receive the descriptor of the shared memory."""
 
@@ -250,6 +260,28 @@ class GetBlocks(RankMessage, frozen=True):
     fragment: int
     inbox: int | None
     payload: str
+
+
+# ---------------------------------------------------------------- replicas on one machine
+
+
+class SharedFile(RankMessage, frozen=True):
+    """Comes with the descriptor of the replicas' shared buffers."""
+
+
+class FillInbox(RankMessage, frozen=True):
+    """A secondary has finished reading this inbox, and needs the inputs of its next order in it."""
+
+    fragment: int
+    inbox: int | None
+    """None for a `Revert`, which reads the fragment's anchor itself."""
+
+
+class InboxFilled(RankMessage, frozen=True):
+    """Answer to `FillInbox`: the inbox may be read."""
+
+    anchor_bytes: int
+    """Size of the anchor in it, which depends on its format; 0 if there is none."""
 
 
 ACTIONS = (Capture, CaptureSeed, CopyOut, ApplyUpdate, Revert)

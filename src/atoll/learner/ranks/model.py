@@ -11,6 +11,7 @@ from atoll.learner.exchange.action_executor import PendingCopy
 from atoll.learner.machine.events import ModelAction
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.ranks.shared_buffers import ReplicaLinks
 from atoll.learner.ranks.union import Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
@@ -38,12 +39,16 @@ class RankModel(Protocol):
         share: Share,
         settings: RunConfig,
         plan: Plan,
-        memory: SharedMemory | RemoteBlocks,
+        memory: SharedMemory | RemoteBlocks | None,
         constants: Mapping[str, bytes],
         *,
         leads: bool,
+        replicas: ReplicaLinks | None,
     ) -> None:
-        """Prepare the copies between the model and the agent's `memory`, and write the run's integer tensors."""
+        """Prepare the copies between the model and the agent's `memory`, and write the run's integer tensors.
+
+        `replicas` links this rank to those on its machine. A secondary on another machine has no `memory`.
+        """
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action. All ranks start the same ones in the same order, so it may include collectives.

@@ -11,6 +11,7 @@ from atoll.learner.machine.events import Capture, ModelAction
 from atoll.learner.ranks.messages import CaptureStored, EndUpdates, ReplicaSamples, Turn
 from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.replica_check import ReplicaSampler
+from atoll.learner.ranks.shared_buffers import ReplicaLinks
 
 Order = ModelAction | EndUpdates
 WaitForCapture = Callable[[], CaptureStored]
@@ -28,15 +29,22 @@ class RankExecutor(ActionExecutor):
     Args:
         local: This rank's part of the model.
         rank: Its number.
+        replicas: Its links to the replicas on its machine, if there are any.
         timers: Receives the time that the training thread spends.
         report_capture: Receives each capture that has begun, and reports its end in the background.
     """
 
     def __init__(
-        self, local: RankModel, rank: int, timers: Timers, report_capture: Callable[[WaitForCapture], None]
+        self,
+        local: RankModel,
+        rank: int,
+        replicas: ReplicaLinks | None,
+        timers: Timers,
+        report_capture: Callable[[WaitForCapture], None],
     ) -> None:
         super().__init__(local.begin, timers, async_copies=True)
         self.sampler = ReplicaSampler(local, rank)
+        self._replicas = replicas
         self._report_capture = report_capture
         self._turn_changed = threading.Condition()
         self._next_turn = 0
@@ -75,6 +83,8 @@ class RankExecutor(ActionExecutor):
         with self._turn_changed:
             self._next_turn = NO_TURN
             self.interrupt(RunError(HAS_LEFT))
+        if self._replicas is not None:
+            self._replicas.close()  # An update may be waiting for a replica that hangs.
         super().drop_copies()
 
     def _execute(self, order: Order) -> None:

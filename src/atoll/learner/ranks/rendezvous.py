@@ -25,6 +25,7 @@ from atoll.learner.ranks.regions import Block
 from atoll.learner.ranks.relay import ForwardingRelay, Relay, parents_of
 from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
 from atoll.learner.ranks.routes import BlockRoute
+from atoll.learner.ranks.shared_buffers import LinksToSecondaries, LinkToPrimary, ReplicaLinks
 from atoll.learner.recipe_share import AllGather
 from atoll.protocol.site_link.frames import LinkLostError
 from atoll.tensors.layout import Layout
@@ -98,7 +99,9 @@ class Connections:
         self.feed_links: dict[int, RankSocket] = {}
         """Like `links`, in the tree for waiting readers. Set by `use_trees`."""
         self.remote: RemoteBlocks | None = None
-        """Set by `open_route`, unless this rank is on the agent's machine."""
+        """Set by `open_route`, unless this rank is on the agent's machine or is a secondary."""
+        self.replicas: ReplicaLinks | None = None
+        """Set by `open_route` if this rank has replicas on its machine."""
         self.network_bytes_per_s = 0
         """On rank 0: the measured rate from its machine to the others; 0 if there are none."""
         self._listener = Listener()
@@ -124,8 +127,7 @@ class Connections:
     def _exchange_addresses(self, all_gather: AllGather, machine: str) -> list[RankInfo]:
         """Return how to reach each rank. On several machines, rank 0 chooses the network, and the others follow."""
         raise_limit()  # Rank 0 holds a socket for each rank.
-        if self.rank == 0:
-            self._listener.open_locally()
+        self._listener.open_locally()
         infos = _gather(all_gather, RankInfo(machine, self._listener.key))
         if all(info.host == machine for info in infos):
             return infos
@@ -147,7 +149,7 @@ class Connections:
             self.links = {0: self._connect(0, Channel.STEPS)}
 
     def _connect(self, other: int, channel: Channel) -> RankSocket:
-        is_far = other != 0 or self.machines[self.rank] != self.machines[0]  # Only rank 0 has a Unix socket.
+        is_far = self.machines[self.rank] != self.machines[other]
         return connect(self._infos[other].key, self.rank, other, channel, far=is_far)
 
     def _measure_network(self) -> None:
@@ -200,15 +202,20 @@ class Connections:
 
     def open_route(self, route: BlockRoute) -> None:
         """Open the links for blocks, and stop listening. Raises JoinError."""
-        if route.source is not None:
-            self._block_links.append(self._connect(route.source, Channel.BLOCKS))
-        admitted = self._listener.admit([*route.replicas, *route.served], Channel.BLOCKS)
-        self._block_links += admitted
+        supplier = route.source if route.primary is None else route.primary
+        if supplier is not None:
+            self._block_links.append(self._connect(supplier, Channel.BLOCKS))
+        callers = [*route.replicas, *route.served, *route.secondaries]
+        admitted = dict(zip(callers, self._listener.admit(callers, Channel.BLOCKS), strict=True))
+        self._block_links += admitted.values()
         self._listener.close()
-        if route.source is None:
-            self._served = dict(zip(admitted, route.served.values(), strict=True))
-        else:
-            self.remote = RemoteBlocks(self._block_links[0], admitted)
+        self._served = {admitted[rank]: blocks for rank, blocks in route.served.items()}
+        if route.source is not None:
+            self.remote = RemoteBlocks(self._block_links[0], [admitted[rank] for rank in route.replicas])
+        if route.primary is not None:
+            self.replicas = LinkToPrimary(route.primary, self._block_links[0])
+        elif route.secondaries:
+            self.replicas = LinksToSecondaries({rank: admitted[rank] for rank in route.secondaries})
 
     def serve(self, layout: Layout, payload: str, memory: TransferBuffers) -> None:
         """Start copying between the agent's memory and the remote ranks that this rank serves."""
@@ -219,6 +226,8 @@ class Connections:
         self._listener.close()
         for relay in self._relays:
             relay.close()
+        if self.replicas is not None:
+            self.replicas.close()
         tree_links = [link for tree in self._trees.values() for link in tree.values()]
         for link in (*self.links.values(), *tree_links, *self._block_links):
             link.close()

@@ -22,7 +22,7 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from atoll.common.host.memory_limits import free_disk, free_memory, gib
+from atoll.common.host.memory_limits import free_disk, gib
 from atoll.errors import JoinError
 from atoll.protocol.config import RunConfig
 from atoll.tensors.layout import Layout
@@ -142,9 +142,9 @@ class SharedMemory:
 
     def reserve(self, plan: MemoryLayout) -> None:
         """Map all buffers and allocate their pages, so that a lack of memory raises JoinError, not SIGBUS later."""
-        memory = free_memory() if sys.platform == "linux" else free_disk(self.fd)
-        if memory is not None and memory.free_bytes < plan.total_bytes:
-            raise JoinError(_no_memory(plan, f"{memory.where} has {gib(memory.free_bytes)} left"))
+        disk = None if sys.platform == "linux" else free_disk(self.fd)  # `join` has checked the memory itself.
+        if disk is not None and disk.free_bytes < plan.total_bytes:
+            raise JoinError(_no_memory(plan, f"{disk.where} has {gib(disk.free_bytes)} left"))
         try:
             if hasattr(os, "posix_fallocate"):  # macOS lacks this call
                 os.posix_fallocate(self.fd, 0, plan.total_bytes)

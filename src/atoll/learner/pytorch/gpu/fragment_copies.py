@@ -111,6 +111,9 @@ class GpuCopies:
     def allocate(self, size_bytes: int) -> np.ndarray:
         return self._accelerator.host_memory(size_bytes)
 
+    def pin(self, memory: memoryview) -> None:
+        self._accelerator.pin(memory)
+
     def supports(self, fragment: Fragment) -> bool:
         return all(tensor.device == self._accelerator.device for tensor in tensors_of(self._tensors, fragment))
 
@@ -132,18 +135,24 @@ class GpuCopies:
         return PendingCopy(encoded, lambda: None)
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, action: ApplyUpdate
+        self,
+        fragment: Fragment,
+        update: np.ndarray,
+        anchor: np.ndarray,
+        sent: np.ndarray | None,
+        action: ApplyUpdate,
+        *,
+        store_anchor: bool = True,
     ) -> PendingCopy:
         """Move the payloads to the device in the background, if memory allows. The model changes when the copy ends."""
         on_host = [torch.from_numpy(raw) for raw in (update, anchor, sent) if raw is not None]
         buffers = self._reserve(self._inbound, len(on_host), len(update))
         if not buffers:
-            return PendingCopy(None, partial(self._apply_now, fragment, on_host, action))
-        # After the uploads, the device writes the update back as the new anchor, which saves the host a copy.
-        host_anchor = on_host[1]
-        targets = [*buffers, host_anchor]
-        sources = [*on_host, buffers[0]]
-        self._inbound.do(partial(_copy, targets, sources))
+            return PendingCopy(None, partial(self._apply_now, fragment, on_host, action, store_anchor=store_anchor))
+        self._inbound.do(partial(_copy, buffers, on_host))
+        if store_anchor:  # The device writes the update back as the new anchor, which saves the host a copy.
+            host_anchor = on_host[1]
+            self._inbound.do(partial(_copy, [host_anchor], [buffers[0]]))
         arrived = self._inbound.record()
 
         def end() -> None:
@@ -153,8 +162,8 @@ class GpuCopies:
 
         return PendingCopy(arrived, end)
 
-    def _apply_now(self, fragment: Fragment, on_host: list[Tensor], action: ApplyUpdate) -> None:
-        self._training.do(partial(_update, list(self._pieces(fragment)), action, *on_host, store_anchor=True))
+    def _apply_now(self, fragment: Fragment, on_host: list[Tensor], action: ApplyUpdate, *, store_anchor: bool) -> None:
+        self._training.do(partial(_update, list(self._pieces(fragment)), action, *on_host, store_anchor=store_anchor))
         self._training.record().synchronize()  # The inbox is reused after this.
 
     def _pieces(self, fragment: Fragment) -> Iterator[FragmentPiece]:
