@@ -16,6 +16,8 @@ import os
 import tempfile
 import time
 from collections.abc import Sequence
+from itertools import starmap, zip_longest
+from operator import sub
 from pathlib import Path
 from typing import Any
 
@@ -50,13 +52,13 @@ def pss_bytes(pid: int) -> int:
     return 0
 
 
-def machine_bytes(ranks: Sequence[psutil.Process]) -> int:
-    """Return the memory of these ranks and of the processes that they have started."""
+def process_bytes(ranks: Sequence[psutil.Process]) -> list[int]:
+    """Return the memory of each of these ranks, and then of each process that they have started."""
     processes = list(ranks)
     for rank in ranks:
         with contextlib.suppress(psutil.Error):
             processes += rank.children(recursive=True)
-    return sum(pss_bytes(process.pid) for process in processes)
+    return [pss_bytes(process.pid) for process in processes]
 
 
 def build_model(split: str, layers: int, ranks: int) -> nn.Module:
@@ -97,8 +99,8 @@ def machine_of(rank: int, options: argparse.Namespace) -> int:
     return int(rank * options.machines // options.ranks)
 
 
-def measure_extra_bytes(options: argparse.Namespace, layers: int, folder: str) -> list[int]:
-    """Run all ranks, and return the most memory that Atoll has added to each machine."""
+def measure_extra_bytes(options: argparse.Namespace, layers: int, folder: str) -> list[list[int]]:
+    """Run all ranks, and return for each machine the memory that Atoll has added to each process, at its peak."""
     context = mp.get_context("spawn")
     barrier = context.Barrier(options.ranks + 1, timeout=WAIT_S)
     has_ended = context.Event()
@@ -109,17 +111,17 @@ def measure_extra_bytes(options: argparse.Namespace, layers: int, folder: str) -
         process.start()
         machines[machine_of(rank, options)].append(psutil.Process(process.pid))
     barrier.wait()
-    before = list(map(machine_bytes, machines))
+    before = list(map(process_bytes, machines))
     barrier.wait()
     peaks = before
     while not has_ended.wait(SAMPLE_S):
         if not all(process.is_alive() for process in ranks):
             raise SystemExit("a rank has failed")
-        peaks = [max(peak, machine_bytes(own)) for peak, own in zip(peaks, machines, strict=True)]
+        peaks = [max(peak, process_bytes(own), key=sum) for peak, own in zip(peaks, machines, strict=True)]
     barrier.wait()
     for process in ranks:
         process.join()
-    return [peak - base for peak, base in zip(peaks, before, strict=True)]
+    return [list(starmap(sub, zip_longest(peak, base, fillvalue=0))) for peak, base in zip(peaks, before, strict=True)]
 
 
 def main() -> None:
@@ -139,7 +141,11 @@ def main() -> None:
             syncer.terminate()
             syncer.wait()
     values = layers * layer_values
-    figures = {"values": values, "extra_bytes_per_parameter": [round(size / values, 2) for size in extra_bytes]}
+    figures = {
+        "values": values,
+        "extra_mb_by_process": [" ".join(f"{size / 1e6:.0f}" for size in sizes) for sizes in extra_bytes],
+        "extra_bytes_per_parameter": [round(sum(sizes) / values, 2) for sizes in extra_bytes],
+    }
     write("rank_memory", circumstances() | vars(options) | figures)
 
 

@@ -38,10 +38,10 @@ def test_eight_ranks__need_at_most_ten_bytes_per_parameter_on_any_machine(shards
     assert all(4 < other < first - 2 for other in others), "only the first machine has the agent's memory"
 
 
-def test_each_further_replica__adds_one_fragment_in_fp32() -> None:
+def test_each_further_replica__adds_only_a_small_part_of_a_fragment() -> None:
     [seven] = bytes_per_parameter(1, 7)
     [eight] = bytes_per_parameter(1, 8)
-    assert eight - seven == pytest.approx(4 / INTERVAL)
+    assert eight - seven == pytest.approx(4 / INTERVAL / 16)
 
 
 def test_replicas__share_with_the_lowest_on_their_own_machine() -> None:

@@ -99,6 +99,12 @@ class Replica:
         return history
 
 
+@pytest.fixture(autouse=True)
+def _small_parts(monkeypatch) -> None:
+    """Let secondaries cut even this model into parts."""
+    monkeypatch.setattr("atoll.learner.exchange.fragment_parts.PART_VALUES_MIN", 12)
+
+
 @pytest.fixture
 def links() -> Iterator[list[ReplicaLinks]]:
     """Those of a primary and of its two secondaries."""

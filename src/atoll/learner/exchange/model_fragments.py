@@ -19,6 +19,7 @@ import numpy as np
 from atoll.errors import ConfigError, RunError
 from atoll.learner.backend import ModelBackend
 from atoll.learner.exchange.action_executor import DONE, Completion, PendingCopy
+from atoll.learner.exchange.fragment_parts import parts_of
 from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction, Revert
 from atoll.tensors import kernels
 from atoll.tensors.bits import PLAIN
@@ -83,6 +84,24 @@ class UpdateInputs(NamedTuple):
     """The learner's contribution; None unless the update contains it."""
 
 
+class _Values(NamedTuple):
+    """Views of consecutive values in a payload."""
+
+    parameters: np.ndarray
+    buffers: np.ndarray
+
+    def to_fp32(self) -> np.ndarray:
+        return np.concatenate(self, dtype=np.float32)
+
+
+class _InputValues(NamedTuple):
+    """The same values of all `UpdateInputs`."""
+
+    update: _Values
+    anchor: _Values | None
+    sent: _Values | None
+
+
 def host_memory(fast: FastCopies | None, size_bytes: int) -> np.ndarray:
     """Allocate uint8 [size_bytes]. With `fast`, the device can access that memory."""
     return np.zeros(size_bytes, dtype=np.uint8) if fast is None else fast.allocate(size_bytes)
@@ -141,6 +160,8 @@ class ModelFragments:
 
     keeps_anchors = True
     """False if another rank keeps them, so that this one must only read the inputs of an update."""
+    plain_parts = 1
+    """The plain path holds one of about this many parts of a fragment in fp32 at a time."""
 
     def __init__(
         self,
@@ -261,20 +282,18 @@ class ModelFragments:
         return encode_fragment(values, fragment, action.payload, target)
 
     def apply(self, action: ApplyUpdate) -> None:
-        """Apply the update in an inbox and make it the anchor (R7).
-
-        All ranks of a machine do this at the same time, so each holds at most one copy of the fragment in fp32.
-        """
+        """Apply the update in an inbox and make it the anchor (R7)."""
         fragment = self._layout.fragments[action.fragment]
         self._record_support(fragment)
         inputs = self._inputs(action)
         if action.mode is ApplyMode.REBASE and self._have_usual_format(fragment, inputs):
             self._rebase(fragment, inputs, action.kept_share)
             return
-        written_sample = self._write(fragment, inputs, action)
-        if fragment.index not in self._verified_fragments:
-            self._check_written(fragment, written_sample)
-            self._verified_fragments.add(fragment.index)
+        for part, span in parts_of(fragment, self.plain_parts):
+            written_sample = self._write(part, self._spans(inputs, fragment, span), action)
+            if fragment.index not in self._verified_fragments:
+                self._check_written(part, written_sample)
+        self._verified_fragments.add(fragment.index)
         if self.keeps_anchors:
             self._store_anchor(action, inputs.update)
 
@@ -283,27 +302,25 @@ class ModelFragments:
         usual_bytes = fragment.payload_bytes(self._payload)
         return all(len(payload) == usual_bytes for payload in inputs if payload is not None)
 
-    def _write(self, fragment: Fragment, inputs: UpdateInputs, action: ApplyUpdate) -> np.ndarray:
-        """Set the model's fragment to the update plus any unmerged change. Returns a sample of the new values."""
+    def _write(self, part: Fragment, inputs: _InputValues, action: ApplyUpdate) -> np.ndarray:
+        """Set a part of the model to the update plus any unmerged change. Returns a sample of the new values."""
         if action.mode is ApplyMode.REBASE:
-            values = self._rebased_values(fragment, inputs, action.kept_share)
+            values = self._rebased_values(part, inputs, action.kept_share)
         else:
-            values = self._decode(inputs.update, fragment)
-        self._backend.write(fragment, values)
-        return values[:: odd_stride(fragment.size, READ_BACK_VALUES)].copy()
+            values = inputs.update.to_fp32()
+        self._backend.write(part, values)
+        return values[:: odd_stride(part.size, READ_BACK_VALUES)].copy()
 
-    def _rebased_values(self, fragment: Fragment, inputs: UpdateInputs, kept_share: float) -> np.ndarray:
-        """Return update + kept_share * (theta - anchor - sent), and the new buffers, for payloads of any format."""
-        assert inputs.anchor is not None
-        values = self.theta(fragment.index)
-        parameters, buffers = np.split(values, [fragment.parameters.size])
+    def _rebased_values(self, part: Fragment, inputs: _InputValues, kept_share: float) -> np.ndarray:
+        """Return update + kept_share * (theta - anchor - sent), and the new buffers. Makes only one temporary array."""
+        values = self._read(part)
+        parameters, buffers = np.split(values, [part.parameters.size])
         for subtracted in (inputs.anchor, inputs.sent):
             if subtracted is not None:
-                parameters -= self._views(subtracted, fragment)[0]
+                parameters -= subtracted.parameters
         parameters *= kept_share
-        new_parameters, new_buffers = self._views(inputs.update, fragment)
-        parameters += new_parameters
-        buffers[:] = new_buffers
+        parameters += inputs.update.parameters
+        buffers[:] = inputs.update.buffers
         return values
 
     def _store_anchor(self, action: ApplyUpdate, update: np.ndarray) -> None:
@@ -317,7 +334,10 @@ class ModelFragments:
 
     def revert(self, index: int) -> None:
         """Reset the fragment to its anchor."""
-        self._backend.write(self._layout.fragments[index], self.anchor(index))
+        fragment = self._layout.fragments[index]
+        anchor = self._anchor_payload(index)
+        for part, span in parts_of(fragment, self.plain_parts):
+            self._backend.write(part, self._span(anchor, fragment, span).to_fp32())
 
     def _rebase(self, fragment: Fragment, inputs: UpdateInputs, kept_share: float) -> None:
         """Apply an update in place, keep `kept_share` of the unmerged change, and replace the anchor."""
@@ -354,10 +374,11 @@ class ModelFragments:
             for view, (_, start, stop) in zip(views, part.offsets(), strict=True):
                 work(view, slice(start, stop))
             return
-        values = self._read(part)
-        work(values, slice(0, part.size))
-        if write:
-            self._backend.write(part, values)
+        for smaller, span in parts_of(part, self.plain_parts):
+            values = self._read(smaller)
+            work(values, span)
+            if write:
+                self._backend.write(smaller, values)
 
     def _check_written(self, fragment: Fragment, sample: np.ndarray) -> None:
         """Raise RunError unless the model holds this sample from `_write`, up to the rounding of its dtypes."""
@@ -405,9 +426,16 @@ class ModelFragments:
     def _decode(self, raw: np.ndarray, fragment: Fragment) -> np.ndarray:
         return decode_fragment(raw, fragment, fragment.payload_of(len(raw), self._payload))
 
-    def _views(self, raw: np.ndarray, fragment: Fragment) -> tuple[np.ndarray, np.ndarray]:
-        """Return views of the parameters and of the buffers in a payload of either format."""
-        return split_payload(raw, fragment, fragment.payload_of(len(raw), self._payload))
+    def _span(self, raw: np.ndarray, fragment: Fragment, span: slice) -> _Values:
+        """Return views of some values in a payload of either format. `span` locates them in the flat fragment."""
+        parameters, buffers = split_payload(raw, fragment, fragment.payload_of(len(raw), self._payload))
+        buffer_span = slice(max(0, span.start - len(parameters)), max(0, span.stop - len(parameters)))
+        return _Values(parameters[span], buffers[buffer_span])
+
+    def _spans(self, inputs: UpdateInputs, fragment: Fragment, span: slice) -> _InputValues:
+        anchor = None if inputs.anchor is None else self._span(inputs.anchor, fragment, span)
+        sent = None if inputs.sent is None else self._span(inputs.sent, fragment, span)
+        return _InputValues(self._span(inputs.update, fragment, span), anchor, sent)
 
     def _split(self, raw: np.ndarray, fragment: Fragment) -> tuple[kernels.Payload, np.ndarray]:
         """Return views of a payload's parameters and of its buffers. The kernels take bf16 as uint16."""

@@ -95,6 +95,8 @@ class SecondaryFragments(ModelFragments):
     """The fragments of any further replica on a machine. It uploads nothing, and only reads the shared buffers."""
 
     keeps_anchors = False
+    plain_parts = 16
+    """All replicas take the plain path at the same time, for the first and the last update."""
 
     def __init__(
         self, backend: ModelBackend, share: Share, settings: RunConfig, primary: LinkToPrimary, fast: FastCopies | None
