@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from atoll.common.worker_state import inherited
@@ -114,6 +115,9 @@ class Leases(Protocol):
 
     def agree(self, number: int) -> int:
         """Return the number that rank 0 has passed."""
+
+    def skipping(self) -> AbstractContextManager[None]:
+        """Return a block for reading many batches at once. At its end, a rank waits for those that are in theirs."""
 
     def report_batch(self, passes: float, draw: Draw | None = None, *, is_uneven: bool = False) -> None:
         """Count a batch that the training loop receives. `DataUsage` explains the arguments."""

@@ -8,7 +8,8 @@ import threading
 import time
 import zlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from atoll.learner.data.feed import WAIT_POLL_S, Feed
@@ -41,6 +42,8 @@ class RankData:
         self.lock = threading.RLock()
         """Guards the leases, because other threads serve waiting readers."""
         self.steps = 0
+        self.skip_together: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Implements `skipping` over the links between the ranks, if there are any."""
         self._keys = itertools.count()
         """Yields the number that identifies each newly opened source."""
         self._unreadable = UnreadableFiles()
@@ -142,6 +145,9 @@ class RankData:
 
     def agree(self, number: int) -> int:
         return number
+
+    def skipping(self) -> AbstractContextManager[None]:
+        return self.skip_together()
 
     def report_batch(self, passes: float, draw: Draw | None = None, *, is_uneven: bool = False) -> None:
         self.usage.loader_passes = (self.usage.loader_passes or 0.0) + passes

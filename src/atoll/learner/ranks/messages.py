@@ -115,6 +115,19 @@ class LateLeases(RankMessage, frozen=True):
     leases: Answers
 
 
+class Skipping(RankMessage, frozen=True):
+    """A rank begins to skip a stream's batches, or has ended and waits for `SkipsEnded`."""
+
+    rank: int
+    has_ended: bool
+
+
+class SkipsEnded(RankMessage, frozen=True):
+    """No rank is skipping anymore, so these may go on."""
+
+    ranks: tuple[int, ...]
+
+
 class Over(RankMessage, frozen=True):
     """The learner has ended."""
 

@@ -32,6 +32,8 @@ WINDOW_BATCHES = 16
 SKIP_MEASURED_S = 2.0
 """Time for which a skip is measured before its rest is estimated."""
 SKIP_LONG_S = 30.0
+SKIP_TOGETHER_BATCHES = 100
+"""Ranks wait for each other after skipping this many. Shorter skips are frequent, and far from any timeout."""
 Window = list[dict[str, Field]]
 """The checksums of some consecutive batches."""
 
@@ -149,7 +151,15 @@ class NumberedStream:
                 del self._windows[first_number]
 
     def _skip_to(self, number: int, feed: RowFeed) -> None:
-        """Discard the batches of other learners, and say how long that takes if it is long."""
+        """Discard the batches of other learners. After many, wait for the other ranks, which may be slower."""
+        if number - self._next_number < SKIP_TOGETHER_BATCHES:
+            self._discard_until(number, feed)
+            return
+        with self._leases.skipping():
+            self._discard_until(number, feed)
+
+    def _discard_until(self, number: int, feed: RowFeed) -> None:
+        """Read the batches before this number, and say how long that takes if it is long."""
         first_number = self._next_number
         began_s = time.monotonic()
         measure_at_s = began_s + SKIP_MEASURED_S
