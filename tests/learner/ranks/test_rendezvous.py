@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from torch import nn
 
@@ -10,8 +12,10 @@ from atoll.learner.endings import reason_of_error
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.parallel.collectives import group_of
 from atoll.learner.pytorch.parallel.parallelism import module_of
+from atoll.learner.ranks import rendezvous
+from atoll.learner.ranks.listener import Channel, RankAddress, connect
 from atoll.learner.ranks.messages import Failed
-from atoll.learner.ranks.rendezvous import check_agreement
+from atoll.learner.ranks.rendezvous import check_agreement, host_id
 
 OPTIONS = {"address": "a:1", "name": "x"}
 
@@ -61,6 +65,28 @@ def test_without_a_process_group__there_are_no_ranks() -> None:
     assert group_of(None) is None
     with pytest.raises(ConfigError, match="not initialized"):
         group_of(object())
+
+
+def test_containers_on_one_host__are_machines_of_their_own(monkeypatch, tmp_path: Path) -> None:
+    """They differ in their host name or, in the host's network, only in their volume for temporary files."""
+    monkeypatch.delenv("ATOLL_MACHINE", raising=False)
+    monkeypatch.setattr("os.path.ismount", lambda path: path.name.startswith("volume"))
+
+    def id_of(host_name: str, folder: str) -> str:
+        (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+        monkeypatch.setattr("platform.node", lambda: host_name)
+        monkeypatch.setattr(rendezvous, "temporary_folder", lambda: tmp_path / folder)
+        return host_id()
+
+    assert len({id_of("a", "volume1"), id_of("b", "volume1"), id_of("a", "volume2")}) == 3
+    assert id_of("a", "volume1/rank0") == id_of("a", "volume1/rank1"), "ranks may have a TMPDIR each"
+    monkeypatch.setenv("ATOLL_MACHINE", "node")
+    assert id_of("a", "volume1") == id_of("b", "volume2")
+
+
+def test_rank_that_cannot_see_the_socket_of_its_machine__names_the_variable(tmp_path: Path) -> None:
+    with pytest.raises(JoinError, match=r"rank 1 cannot reach rank 0 .* needs its own ATOLL_MACHINE"):
+        connect(RankAddress(path=str(tmp_path / "door")), 1, 0, Channel.STEPS, far=False)
 
 
 MANY_RANKS = """

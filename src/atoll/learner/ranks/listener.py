@@ -23,6 +23,9 @@ from atoll.protocol.site_link.sockets import BACKLOG, listen_everywhere
 WAIT_S = 60.0
 POLL_S = 0.005
 FAR_REMEDY = "open ports between the machines of this learner, or choose their network with NCCL_SOCKET_IFNAME"
+MACHINE = "ATOLL_MACHINE"
+"""Environment variable that names this machine. Ranks with the same name share sockets and memory."""
+NEAR_REMEDY = f"ranks on one machine must share its temporary folder, or else each container needs its own {MACHINE}"
 PATH_MAX = 100
 """Maximum length of a Unix socket's path; the system allows about 107 bytes."""
 
@@ -121,6 +124,6 @@ def connect(key: RankAddress, rank: int, other: int, channel: Channel, *, far: b
             on_failure.pop_all()
     except (OSError, LinkLostError) as error:
         where = f"{key.host}:{key.port}" if far else key.path
-        remedy = FAR_REMEDY if far else "ranks on one machine must share /tmp"
+        remedy = FAR_REMEDY if far else NEAR_REMEDY
         raise JoinError(f"rank {rank} cannot reach rank {other} at {where} ({error}); {remedy}") from error
     return RankSocket(sock)

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.common.host.control_groups import PROC, lines_of
+from atoll.common.host.disk_space import temporary_folder
 from atoll.common.host.open_files_limit import raise_limit
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError
@@ -18,7 +20,7 @@ from atoll.learner.arguments import JoinArguments
 from atoll.learner.exchange.model_fragments import TransferBuffers
 from atoll.learner.join import PreparedJoin
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.listener import FAR_REMEDY, Channel, Listener, RankAddress, connect
+from atoll.learner.ranks.listener import FAR_REMEDY, MACHINE, Channel, Listener, RankAddress, connect
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.network_probe import answer_probes, measure_bytes_per_s, receivers_of
 from atoll.learner.ranks.regions import Block
@@ -33,8 +35,6 @@ from atoll.tensors.layout import Layout
 _log = logging.getLogger("atoll")
 TREE_CHANNELS = (Channel.STEPS, Channel.BACKGROUND, Channel.FEEDS)
 INFO_BYTES = 4096
-MACHINE = "ATOLL_MACHINE"
-"""Environment variable with a name for this machine, for ranks in containers that share no memory, and for tests."""
 
 
 class RankInfo(msgspec.Struct, frozen=True):
@@ -46,13 +46,21 @@ class RankInfo(msgspec.Struct, frozen=True):
 
 
 def host_id() -> str:
-    """Return an id that is equal for processes on the same kernel."""
+    """Return an id that is equal for processes that can reach each other's Unix sockets, and so share memory.
+
+    Containers on one host have the same kernel, but usually other host names or temporary folders.
+    """
     if MACHINE in os.environ:
         return os.environ[MACHINE]
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return platform.node()
+    boot_id = "".join(lines_of(PROC / "sys/kernel/random/boot_id"))
+    volume = _mount_point(temporary_folder()).stat()
+    return f"{boot_id} {platform.node()} {volume.st_dev} {volume.st_ino}"
+
+
+def _mount_point(folder: Path) -> Path:
+    """Return the root of a folder's volume. Ranks with a TMPDIR each can still see all of these."""
+    resolved = folder.resolve()
+    return next(path for path in (resolved, *resolved.parents) if os.path.ismount(path))
 
 
 def _gather(all_gather: AllGather, info: RankInfo) -> list[RankInfo]:
