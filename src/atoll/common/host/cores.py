@@ -8,7 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.host.control_groups import CGROUPS, PROC, groups_of, lines_of
+from atoll.common.thread_pool import in_background
 
+THIS_THREAD = 0
+CORES_MAX = 8192
+"""Limit of Linux. The number of cores would not do, because they may be numbered with gaps."""
 SAMPLE_NS = 100_000_000
 STARVED_NS = 5_000_000_000
 STARVED_SHARE = 0.02
@@ -16,11 +20,25 @@ STARVED_SHARE = 0.02
 
 
 def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
-    """Return the number of cores within the limits of this process's container, at least 1.
+    """Return the number of cores that the calling thread may use within the limits of its container, at least 1.
 
     More threads would be slower, because the kernel pauses all of them when the container's CPU quota is used up.
     """
-    cores = _available_cores()
+    return _within_quotas(_available_cores(), proc, cgroups)
+
+
+def job_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
+    """Like `usable_cores`, but count all cores of the cpuset. OpenMP may have bound the calling thread to one."""
+
+    def count_unbound() -> int:
+        allow_all_cores(THIS_THREAD)
+        return _available_cores()
+
+    cores = in_background(count_unbound).result()  # Each thread has its own affinity, so the caller keeps its own.
+    return _within_quotas(cores, proc, cgroups)
+
+
+def _within_quotas(cores: int, proc: Path, cgroups: Path) -> int:
     for quota in _quotas(proc, cgroups):
         cores = min(cores, int(quota))
     return max(1, cores)
@@ -28,15 +46,15 @@ def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
 
 def _available_cores() -> int:
     if hasattr(os, "sched_getaffinity"):  # macOS lacks this call
-        return len(os.sched_getaffinity(0))
+        return len(os.sched_getaffinity(THIS_THREAD))
     return os.cpu_count() or 1
 
 
-def allow_cores_of(source_pid: int, pid: int) -> None:
-    """Let a process that has just been started also use the cores of another."""
-    if hasattr(os, "sched_getaffinity"):
+def allow_all_cores(pid: int) -> None:
+    """Let a process that has just been started use all cores. The kernel limits them to its cpuset."""
+    if hasattr(os, "sched_setaffinity"):
         with contextlib.suppress(OSError):
-            os.sched_setaffinity(pid, os.sched_getaffinity(pid) | os.sched_getaffinity(source_pid))
+            os.sched_setaffinity(pid, range(CORES_MAX))
 
 
 class Starvation:

@@ -18,9 +18,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from atoll.common.host.cores import allow_cores_of
+from atoll.common.host.cores import allow_all_cores
 from atoll.common.python_process import held_signals, python_command
-from atoll.common.script_events import has_launcher
 from atoll.errors import JoinError, RunError
 from atoll.learner.machine.events import AgentRestarted
 from atoll.learner.process.default_name import release_name
@@ -96,9 +95,8 @@ class AgentClient:
                 self.pipe.close()
                 self.pipe = None
                 raise
-        if has_launcher():
-            # A rank may have bound itself to its GPU's NUMA node, but the agent works for the whole site.
-            allow_cores_of(os.getppid(), self.process.pid)
+        # This rank may be bound to one core or to its GPU's NUMA node, but the agent works for the whole site.
+        allow_all_cores(self.process.pid)
         self.pipe.send(setup)
 
     # ------------------------------------------------------------ frames

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from atoll.common.host.cores import usable_cores
+from atoll.common.host.cores import job_cores
 from atoll.errors import ConfigError, WasteError
 from atoll.learner.join import check_framework, has_lora
 from atoll.learner.notes import note_local_state
@@ -270,7 +270,7 @@ def _started_ranks() -> int:
 
 def limit_threads() -> None:
     """Limit PyTorch's threads to the container's cores. By default, PyTorch counts all cores of the machine."""
-    cores = usable_cores()
+    cores = job_cores()
     if torch.get_num_threads() > cores:
         _log.warning("using %d threads instead of %d, one per core of this job", cores, torch.get_num_threads())
         torch.set_num_threads(cores)
