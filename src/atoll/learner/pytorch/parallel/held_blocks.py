@@ -14,7 +14,7 @@ from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import ModelTensors, name_order
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
-from atoll.learner.pytorch.parallel.local_tensors import local_of, reshard
+from atoll.learner.pytorch.parallel.local_tensors import local_of, reshard, reshard_modules
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames
 from atoll.learner.pytorch.parallel.placements import regions_of
 from atoll.learner.ranks.regions import Block, Region, flat_regions
@@ -37,8 +37,7 @@ class HeldBlocks(ModelTensors):
 
     def refresh(self) -> None:
         """Update the list of tensors if a module has been added or removed, and reshard FSDP2 parameters."""
-        for module in self._sharded:
-            module.reshard()
+        reshard_modules(self._sharded)
         super().refresh()
 
     def reload(self) -> None:

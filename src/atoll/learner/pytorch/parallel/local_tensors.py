@@ -1,5 +1,6 @@
 """The values of a sharded tensor (FSDP2, DTensor) that this process holds."""
 
+from collections.abc import Iterable
 from typing import Any, cast
 
 import torch
@@ -25,6 +26,13 @@ def reshard(model: nn.Module) -> list[Any]:
     A forward pass without a backward pass leaves some unsharded, in temporary memory.
     """
     sharded = [cast(Any, module) for module in model.modules() if is_fsdp(module)]
-    for module in sharded:
-        module.reshard()
+    reshard_modules(sharded)
     return sharded
+
+
+def reshard_modules(modules: Iterable[Any]) -> None:
+    """Reshard these FSDP2 modules, and let their next all-gather wait for all that Atoll writes after this call."""
+    for module in modules:
+        module.reshard()
+        # With a script's event, the all-gather would wait only for the optimizer, and could see half of an update.
+        module.set_post_optim_event(None)
