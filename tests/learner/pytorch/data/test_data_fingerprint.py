@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ import torch
 from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
-from atoll.learner.pytorch.data.fingerprint import data_fingerprint
+from atoll.learner.pytorch.data.fingerprint import data_fingerprint, forked_fingerprint
 from atoll.protocol.data_messages import Fingerprint
 from atoll.syncer.machine.data.datasets import fingerprint_difference
 
@@ -95,3 +96,28 @@ def test_random_state__is_unchanged() -> None:
         return draw()
 
     assert after(lambda: fingerprint(draw)) == after(lambda: fingerprint(lambda _: draw()[3])) == after(lambda: None)
+
+
+class OwnProcessRows(Dataset):
+    """With `is_on_gpu`, it fails in a forked child, as CUDA does."""
+
+    def __init__(self, *, is_on_gpu: bool) -> None:
+        self.is_on_gpu = is_on_gpu
+        self.pid = os.getpid()
+        self.reads = 0
+
+    def __len__(self) -> int:
+        return 100
+
+    def __getitem__(self, index: int) -> np.ndarray:
+        if self.is_on_gpu and os.getpid() != self.pid:
+            raise RuntimeError("CUDA cannot be initialized again")
+        self.reads += 1
+        return values(index)
+
+
+@pytest.mark.parametrize("is_on_gpu", [False, True])
+def test_rows__are_read_in_this_process__only_if_a_fork_cannot(is_on_gpu: bool) -> None:
+    rows = OwnProcessRows(is_on_gpu=is_on_gpu)
+    assert forked_fingerprint(rows) == fingerprint(values) != ()
+    assert bool(rows.reads) == is_on_gpu

@@ -45,23 +45,31 @@ class Field(NamedTuple):
 
 def data_fingerprint(loader: Any) -> Fingerprint:
     """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
-    return _rows_fingerprint(loader.dataset, worker_options(loader))
+    return _rows_fingerprint(_read_rows(loader.dataset, worker_options(loader)))
 
 
 def forked_fingerprint(dataset: Any) -> Fingerprint:
-    """Return the fingerprint of a data set whose loader is unknown. Its workers must not inherit open files."""
-    return _rows_fingerprint(dataset, {"num_workers": 1, "multiprocessing_context": "fork", "timeout": FORKED_READ_S})
+    """Return the fingerprint of a data set whose loader is unknown. Its workers must not inherit open files.
+
+    A forked child cannot read rows that are on a GPU. So if it fails, this process reads them.
+    """
+    reads = _read_rows(dataset, {"num_workers": 1, "multiprocessing_context": "fork", "timeout": FORKED_READ_S})
+    return _rows_fingerprint(reads or _read_rows(dataset, {}))
 
 
-def _rows_fingerprint(dataset: Any, options: dict[str, Any]) -> Fingerprint:
-    """Read some rows twice, and return the fingerprint of the fields in which both reads agree."""
+def _read_rows(dataset: Any, options: dict[str, Any]) -> list[dict[str, Field]]:
+    """Read some rows, and then all of them again, with these options of a DataLoader. Returns none if that fails."""
     indices = fingerprint_rows(len(dataset))
     try:
         with global_seed(0):
-            reads = list(DataLoader(dataset, None, sampler=indices + indices, collate_fn=_fields, **options))
+            return list(DataLoader(dataset, None, sampler=indices + indices, collate_fn=_fields, **options))
     except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
-        return ()
-    rows = len(indices)
+        return []
+
+
+def _rows_fingerprint(reads: list[dict[str, Field]]) -> Fingerprint:
+    """Return the fingerprint of the fields in which both reads of the rows agree."""
+    rows = len(reads) // 2
     stable = {name: column[:rows] for name, column in _columns(reads).items() if column[:rows] == column[rows:]}
     return _fingerprint(stable | _magnitudes(stable))
 
