@@ -124,6 +124,11 @@ def test_torchrun__waits_at_least_as_long_as_the_last_upload_may_take(tmp_path) 
     assert int(script.child.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]) >= slowest.timeout_s
 
 
+def test_torchrun__keeps_the_users_own_timeout(tmp_path) -> None:
+    [script] = Processes(run_dir=tmp_path, environ={"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "90"}).scripts(["true"], "a", 8)
+    assert script.child.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] == "90"
+
+
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
 def test_the_agent_of_a_rank_that_is_bound_to_one_core__may_use_all(start_atoll, tmp_path) -> None:
     (tmp_path / "bound.py").write_text(BOUND_RANK)

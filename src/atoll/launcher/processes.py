@@ -19,7 +19,10 @@ from atoll.syncer.service.run_options import RunOptions
 SYNCER_GRACE_S = 10.0
 TORCHRUN_TIMEOUT = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 TORCHRUN_TIMEOUT_S = 3600
-"""Slurm signals torchrun directly. It must not kill its ranks before the launcher does, whatever limit they measure."""
+"""Slurm signals torchrun directly. It must not kill its ranks before the launcher does, whatever limit they measure.
+
+An elastic torchrun also waits this long when its nodes change, so the user's own value wins.
+"""
 TRACKER_STEADY_S = 600.0
 """A tracker that fails within this time is not restarted."""
 
@@ -83,7 +86,7 @@ class Processes:
             log = local_folder(self.run_dir) / "logs" / f"{name}.log"
             environ = learner_environment(self.environ, index, len(names)) | {
                 "ATOLL_NAME": name,
-                TORCHRUN_TIMEOUT: str(TORCHRUN_TIMEOUT_S),
+                TORCHRUN_TIMEOUT: self.environ.get(TORCHRUN_TIMEOUT, str(TORCHRUN_TIMEOUT_S)),
                 EVENTS_FILE: str(events_file_of(log)),
                 "PYTHONPATH": hooked_path(self.environ),
             }
