@@ -19,6 +19,10 @@ CONTROL_BYTES_MAX = 16 * MIB
 """Enough for a Hello with 100,000 tensors of usual names (protocol/wire_limits.py)."""
 BULK_BYTES_MAX = CHUNK_BYTES_MAX + 256 * KIB
 TOKEN_LENGTH_MAX = 4096
+UNREACHABLE_MS = 10_000
+"""A connection ends if the peer's kernel acknowledges no data for this long. gRPC makes it the TCP_USER_TIMEOUT."""
+FROZEN_MS = 20_000
+"""It also ends if the peer's process answers no ping for this long."""
 AUTHORIZATION = "authorization"
 PORT_MAX = 65_535
 PORT = re.compile(r"[0-9]{1,5}")
@@ -44,10 +48,10 @@ def _options(message_bytes_max: int, ping_interval_ms: int = 10_000) -> Options:
     return (
         ("grpc.max_receive_message_length", message_bytes_max),
         ("grpc.max_send_message_length", message_bytes_max),
-        # A peer has vanished if it ignores a ping for 20 s. Pings also keep connections alive in routers and proxies.
+        # Pings find a peer that has vanished, and keep connections alive in routers and proxies.
         ("grpc.keepalive_time_ms", ping_interval_ms),
-        ("grpc.keepalive_timeout_ms", 10_000),
-        ("grpc.http2.ping_timeout_ms", 20_000),
+        ("grpc.keepalive_timeout_ms", UNREACHABLE_MS),
+        ("grpc.http2.ping_timeout_ms", FROZEN_MS),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
