@@ -36,7 +36,8 @@ from atoll.learner.ranks.shared_buffers import LinksToSecondaries, LinkToPrimary
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
 from atoll.protocol.site_link.frames import LinkLostError
-from atoll.tensors.codec import encode_fragment
+from atoll.protocol.site_link.shared_memory import SharedMemory, create_file, plan_of
+from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.layout import make_layout
 from tests.support.devices.stand_in import late_accelerator
 
@@ -181,6 +182,27 @@ def test_secondary__has_no_buffers__and_devices_use_only_pinned_memory(links, mo
         assert payloads
         for start, stop in map(byte_bounds, payloads):
             assert any(first <= start and stop <= last for first, last in pinned)
+
+
+@pytest.mark.parametrize("is_diverted", [False, True])
+def test_primary_with_the_whole_model__captures_straight_into_the_agents_memory(links, is_diverted: bool) -> None:
+    settings = RunConfig(run_id="r", fragments=FRAGMENTS, interval=6, downloads_max=INBOXES)
+    memory = SharedMemory(create_file())
+    memory.grow(plan_of(LAYOUT, settings))
+    model = build_model()
+    primary = fragments_of_rank(TorchBackend(model), SHARE, settings, memory, links[0], None)
+    replicas = [primary, *(Replica(own).fragments for own in links[1:])]
+    for copy in [replica.begin(update(0)) for replica in replicas]:
+        copy.finish()
+    for tensor in model.state_dict().values():
+        tensor.fill_(3)
+    if is_diverted:
+        memory.divert(0)
+    primary.begin_capture(0).finish()
+    assert (decode_fragment(memory.outgoing(0, spare=is_diverted), LAYOUT.fragments[0], "bf16") == 3).all()
+    assert not any(memory.outgoing(0, spare=not is_diverted))
+    assert not primary._own_buffers._uploads
+    memory.release()
 
 
 @pytest.mark.parametrize("has_final_model", [True, False])

@@ -58,6 +58,12 @@ class Share:
         uploaded = sum(part.region.size for parts in self.parts for part in parts if part.block.uploads)
         return uploaded == sum(fragment.size for fragment in self.whole.fragments)
 
+    @property
+    def has_whole_payloads(self) -> bool:
+        """Whether this rank's payloads are those of the whole fragments, byte for byte."""
+        fragments = zip(self.own.fragments, self.whole.fragments, strict=True)
+        return all(own.shapes == whole.shapes for own, whole in fragments) and self.uploads_all
+
 
 def _by_name(blocks: Iterable[Block]) -> dict[str, list[Block]]:
     by_name = defaultdict(list)

@@ -44,5 +44,5 @@ def _temporary_bytes(fragment_bytes: int, *, is_secondary: bool) -> int:
 
 
 def _own_buffer_bytes(usual_bytes: Sequence[int], fp32_bytes: Sequence[int], inboxes: int) -> int:
-    """Return the anchors, uploads and inboxes of a rank. A final anchor replaces an anchor and an upload."""
+    """Return the anchors, uploads and inboxes of a rank. A final anchor is as large as an anchor and an upload."""
     return 2 * sum(usual_bytes) + inboxes * max(fp32_bytes)

@@ -7,7 +7,14 @@ import numpy as np
 from atoll.common.thread_pool import SerialWorker
 from atoll.learner.backend import ModelBackend
 from atoll.learner.exchange.action_executor import DONE, PendingCopy
-from atoll.learner.exchange.model_fragments import FastCopies, LocalBuffers, ModelFragments, UpdateInputs
+from atoll.learner.exchange.model_fragments import (
+    FastCopies,
+    LocalBuffers,
+    ModelFragments,
+    TransferBuffers,
+    UpdateInputs,
+    upload_of,
+)
 from atoll.learner.machine.events import ApplyUpdate, CopyOut
 from atoll.learner.ranks.block_copies import ArrivingUpdate, BlockFragments, BlockMemory, TransferEvent
 from atoll.learner.ranks.blocks import Blocks, Share
@@ -33,7 +40,10 @@ def fragments_of_rank(
     assert memory is not None, "only a secondary has no route to the agent"
     blocks = memory if isinstance(memory, RemoteBlocks) else Blocks(share, settings.payload, memory)
     if isinstance(replicas, LinksToSecondaries):
-        return PrimaryFragments(backend, share, settings, blocks, replicas, fast)
+        primary = PrimaryFragments(backend, share, settings, blocks, replicas, fast)
+        if not isinstance(memory, RemoteBlocks) and share.has_whole_payloads:
+            primary.use_uploads_of(memory)
+        return primary
     return BlockFragments(backend, share, settings.payload, blocks, fast)
 
 
@@ -51,9 +61,20 @@ class PrimaryFragments(BlockFragments):
     ) -> None:
         super().__init__(backend, share, settings.payload, memory, fast)
         self._secondaries = secondaries
+        self._uploads: TransferBuffers = self._own_buffers
         self._shared = SharedBuffers(secondaries.descriptor, share.own, settings)
         if fast is not None:
             self._shared.pin(fast, with_anchors=True)
+
+    def use_uploads_of(self, agent: TransferBuffers) -> None:
+        """Capture straight into the agent's memory. NumPy then skips each copy of a block onto itself."""
+        self._uploads = agent
+        if self._fast is not None:
+            for fragment in self._layout.fragments:
+                self._fast.pin(agent.upload(fragment.index))
+
+    def _upload(self, index: int) -> np.ndarray:
+        return upload_of(self._uploads, index)
 
     def _allocate_anchor(self, action: ApplyUpdate, size_bytes: int) -> np.ndarray:
         return self._shared.anchor(action.fragment, size_bytes)
