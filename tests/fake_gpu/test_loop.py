@@ -13,13 +13,15 @@ from safetensors.torch import load_file
 from atoll.common.units import quantity
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
-from tests.support.fake_gpu import PLANT_FAULT, gpu_environ, needs_fake_gpu, python_path
+from tests.support.fake_gpu import PLANT_FAULT
+from tests.support.gpus import NO_GPU, environ_with_gpus, has_gpus, needs_gpu
 from tests.support.launched_runs import FAST, merges
 from tests.support.paths import SCRIPTS
 
-pytestmark = [pytest.mark.slow, needs_fake_gpu]
+pytestmark = [pytest.mark.slow, needs_gpu]
 SCRIPT = str(SCRIPTS / "gpu_loop.py")
 RANKS = {"single": 1, "ddp": 2, "fsdp": 2, "hsdp": 4, "tensor": 2, "offload": 2}
+SHARDED = "fsdp" if has_gpus(2) else "single"
 ROUNDING = 1.05
 """`join` prints two digits."""
 LEFTOVER_BYTES_MAX = 2**14
@@ -31,17 +33,19 @@ def train(start_atoll, tmp_path: Path):
     """train(LAYOUT): run the site `gpu` to its end, and return its log. With `beside_cpu`, a site `cpu` joins."""
 
     def run(layout: str, *site_options: str, beside_cpu: bool = False, fault: str | None = None) -> str:
+        ranks = RANKS[layout]
+        if layout != "ddp" and not has_gpus(ranks):  # DDP's ranks can share a GPU.
+            pytest.skip(f"needs {ranks} GPUs")
         options = ("--run", "run", "--listen", "127.0.0.1:0", "--expected-learners", "2" if beside_cpu else "1")
         syncer = start_atoll("syncer", *options, *FAST)
         wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
-        ranks = RANKS[layout]
-        environ = gpu_environ(ranks) | {"PYTHONPATH": python_path(), "ATOLL_JOIN": "./run", "ATOLL_NAME": "gpu"}
+        environ = environ_with_gpus(ranks) | {"ATOLL_JOIN": "./run", "ATOLL_NAME": "gpu"}
         planter = () if fault is None else (str(PLANT_FAULT), fault)
         command = (*TORCHRUN, "--nproc-per-node", str(ranks), *planter, SCRIPT, layout)
         site = start_atoll("run", *site_options, "--", *command, **environ)
         others = [syncer]
         if beside_cpu:
-            others.append(start_atoll("run", SCRIPT, "single", ATOLL_JOIN="./run", ATOLL_NAME="cpu"))
+            others.append(start_atoll("run", SCRIPT, "single", ATOLL_JOIN="./run", ATOLL_NAME="cpu", **NO_GPU))
         output, _ = site.communicate(timeout=400)
         assert site.returncode == 0, output
         assert "restarting" not in output
@@ -90,7 +94,7 @@ def test_parameters_that_are_offloaded__learn_with_plain_copies(train, tmp_path:
 
 
 def test_a_site_on_gpus__and_one_on_a_cpu__end_with_the_same_model(train, tmp_path: Path) -> None:
-    log = train("fsdp", "--gpu-buffer-limit", "2MiB", beside_cpu=True)
+    log = train(SHARDED, "--gpu-buffer-limit", "2MiB", beside_cpu=True)
     assert any(len(line.merged) == 2 for line in merges(tmp_path / "run"))
     check_model(tmp_path, "gpu")
     check_model(tmp_path, "cpu")
@@ -107,7 +111,7 @@ def test_a_site_on_gpus__and_one_on_a_cpu__end_with_the_same_model(train, tmp_pa
     ],
 )
 def test_a_planted_fault__is_found(train, tmp_path: Path, fault: str, complaint: str) -> None:
-    log = train("fsdp", fault=fault)
+    log = train(SHARDED, fault=fault)
     with pytest.raises(AssertionError, match=complaint):  # noqa: PT012 (the other check must pass)
         check_model(tmp_path, "gpu")
         check_costs(tmp_path, log)

@@ -1,10 +1,10 @@
-"""Prints the result of one function here as JSON: gpu_graphs.py FUNCTION. Each needs the stand-in GPU for itself."""
+"""Prints the result of one function here as JSON: gpu_graphs.py FUNCTION. Each needs a process for itself."""
 
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-import fake_gpu
+import gpu_counters
 import torch
 
 from atoll.learner.machine.events import ApplyMode, ApplyUpdate
@@ -28,11 +28,11 @@ def is_raised(work) -> bool:
 
 def habits_of_cuda():
     values = torch.ones(2, device=DEVICE)
-    waits_before = fake_gpu.waits()
+    waits_before = gpu_counters.waits()
     doubled = 2 * values
-    waits_of_kernel = fake_gpu.waits() - waits_before
+    waits_of_kernel = gpu_counters.waits() - waits_before
     doubled.cpu()
-    waits_of_copy = fake_gpu.waits() - waits_before
+    waits_of_copy = gpu_counters.waits() - waits_before
     graph = torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph):
         values.add_(1)
@@ -42,20 +42,43 @@ def habits_of_cuda():
     return {"waits": [waits_of_kernel, waits_of_copy], "replayed": values.tolist(), "refuses": refuses_host_tensor}
 
 
-def spare_gib_beside_a_graph():
-    """Return the spare memory beside 20 GiB of weights and 35 GiB of activations, in three situations."""
+def used_gib_beside_a_graph():
+    """Return the memory that is not spare, beside 2 GiB of weights and a graph with 3 GiB of activations."""
     accelerator = accelerator_of([DEVICE])
-    weights = torch.empty(20 * GIB, dtype=torch.uint8, device=DEVICE)
+    values = torch.ones(2, device=DEVICE)
+    before_bytes = accelerator.free_bytes()
+    weights = torch.empty(2 * GIB, dtype=torch.uint8, device=DEVICE)
     graph = torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph):
-        torch.empty(35 * GIB, dtype=torch.uint8, device=DEVICE)
-        weights[:1].zero_()
-    with_peak_bytes = accelerator.free_bytes()
+        torch.empty(3 * GIB, dtype=torch.uint8, device=DEVICE)
+        values.zero_()
+    spare_bytes = {"captured": accelerator.free_bytes()}
     torch.cuda.reset_peak_memory_stats()
-    after_reset_bytes = accelerator.free_bytes()
-    torch.empty(24 * GIB, dtype=torch.uint8, device=DEVICE)
-    spare_bytes = {"captured": with_peak_bytes, "reset": after_reset_bytes, "validated": accelerator.free_bytes()}
-    return {situation: round(size_bytes / GIB) for situation, size_bytes in spare_bytes.items()}
+    spare_bytes["reset"] = accelerator.free_bytes()
+    torch.empty(len(weights), dtype=torch.uint8, device=DEVICE)
+    spare_bytes["validated"] = accelerator.free_bytes()
+    return {situation: round((before_bytes - size_bytes) / GIB) for situation, size_bytes in spare_bytes.items()}
+
+
+def used_gib_beside_a_cache():
+    """Return the memory that is not spare, after batches of 1, 2 and 3 GiB have each left a block in the cache."""
+    accelerator = accelerator_of([DEVICE])
+    before_bytes = accelerator.free_bytes()
+    for size_gib in (1, 2, 3):
+        torch.empty(size_gib * GIB, dtype=torch.uint8, device=DEVICE)
+    spare_bytes = {"cached": accelerator.free_bytes()}
+    torch.cuda.empty_cache()
+    spare_bytes["emptied"] = accelerator.free_bytes()
+    return {situation: round((before_bytes - size_bytes) / GIB) for situation, size_bytes in spare_bytes.items()}
+
+
+def pool_has_a_copy_stream():
+    accelerator = accelerator_of([DEVICE])
+    own = set()
+    for stream in (accelerator.outbound, accelerator.inbound):
+        stream.do(lambda: own.add(torch.cuda.current_stream().cuda_stream))
+    pool = {torch.cuda.Stream(DEVICE, priority).cuda_stream for priority in (0, -1) for _ in range(100)}
+    return bool(own & pool)
 
 
 def breaks_capture(work) -> bool:

@@ -1,4 +1,4 @@
-"""A loop for the stand-in GPU: gpu_loop.py LAYOUT. Without a GPU, it trains on the CPU.
+"""A loop for a real GPU or the stand-in: gpu_loop.py LAYOUT. Without a GPU, it trains on the CPU.
 
 Each rank writes what Atoll has cost it to NAME.RANK.json, and rank 0 saves the model.
 """
@@ -31,9 +31,10 @@ layout = sys.argv[1]
 rank = int(os.environ.get("RANK", 0))
 ranks = int(os.environ.get("WORLD_SIZE", 1))
 on_gpu = torch.cuda.is_available()
-device = torch.device("cuda", rank) if on_gpu else torch.device("cpu")
+gpus = torch.cuda.device_count()
+device = torch.device("cuda", rank % gpus) if on_gpu else torch.device("cpu")
 if on_gpu:
-    import fake_gpu
+    import gpu_counters
 
     torch.cuda.set_device(device)
 
@@ -44,10 +45,16 @@ def shard(model, mesh, offload_policy=None):
     return model
 
 
+def backend():
+    if ranks > gpus:
+        return "gloo"  # NCCL refuses ranks that share a GPU.
+    return "cpu:gloo,cuda:nccl" if layout == "offload" else "nccl"
+
+
 def split(model):
     if ranks == 1:
         return model
-    dist.init_process_group("cpu:gloo,cuda:nccl" if layout == "offload" else "nccl")
+    dist.init_process_group(backend())
     if layout == "ddp":
         return nn.parallel.DistributedDataParallel(model)
     if layout == "hsdp":
@@ -84,19 +91,19 @@ for _ in range(2):
 if on_gpu:
     own_gpu_bytes = torch.cuda.max_memory_allocated()
     idle_gpu_bytes = torch.cuda.memory_allocated()
-    own_pinned_bytes = fake_gpu.pinned_bytes()
+    own_pinned_bytes = gpu_counters.pinned_bytes()
 
 learner = atoll.join(model, optimizer, steps=STEPS)
 costs = {"waits": 0, "pinned_bytes": 0}
 while learner.running:
     loss = train_step()
     time.sleep(STEP_S)
-    waits_before = fake_gpu.waits() if on_gpu else 0
+    waits_before = gpu_counters.waits() if on_gpu else 0
     learner.step(16, loss)
     if on_gpu and learner.steps > FIRST_STEADY_STEP and learner.progress < 0.9:
-        costs["waits"] += fake_gpu.waits() - waits_before
+        costs["waits"] += gpu_counters.waits() - waits_before
     if on_gpu:
-        costs["pinned_bytes"] = max(costs["pinned_bytes"], fake_gpu.pinned_bytes() - own_pinned_bytes)
+        costs["pinned_bytes"] = max(costs["pinned_bytes"], gpu_counters.pinned_bytes() - own_pinned_bytes)
         costs["gpu_bytes"] = torch.cuda.max_memory_allocated() - own_gpu_bytes
 if on_gpu:
     costs["leftover_bytes"] = torch.cuda.memory_allocated() - idle_gpu_bytes

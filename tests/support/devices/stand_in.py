@@ -273,11 +273,7 @@ def _imitate_cuda():
     cuda.mem_get_info = lambda device: (state.limit - cuda.memory_reserved(device), state.limit)
     cuda.memory_reserved = lambda device: state.used + state.graph_pool
     cuda.max_memory_allocated = lambda device=None: state.peak
-    cuda.get_allocator_backend = lambda: "native"
-    cuda.memory_snapshot = lambda: [
-        {"device": 0, "segment_pool_id": (0, 0), "total_size": state.used, "allocated_size": state.used},
-        {"device": 0, "segment_pool_id": (0, 1), "total_size": state.graph_pool, "allocated_size": 0},
-    ]
+    cuda.max_memory_reserved = lambda device: state.peak + state.graph_pool
     cuda.Event = Event
     cuda.Stream = Stream
     cuda.current_stream = lambda device: own

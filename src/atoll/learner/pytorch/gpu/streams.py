@@ -4,7 +4,6 @@ The rest of this folder uses only `DeviceStream`, so tests can replace CUDA with
 """
 
 import contextlib
-import ctypes
 import functools
 import logging
 import mmap
@@ -18,14 +17,13 @@ import torch
 from torch import Tensor
 
 from atoll.learner.exchange.action_executor import Completion
+from atoll.learner.pytorch.gpu.driver import create_private_stream, relaxed_capture_mode
 
 _log = logging.getLogger("atoll")
 CUDA = "cuda"
 STALL_CYCLES = 2_000_000
 PORTABLE = 1
 """cudaHostRegisterPortable: usable by all devices of the process."""
-RELAXED_CAPTURE = 2
-"""CU_STREAM_CAPTURE_MODE_RELAXED, and hipStreamCaptureModeRelaxed."""
 
 
 class DeviceStream(Protocol):
@@ -89,35 +87,12 @@ class CudaEvent:
         self.event.record(stream)
 
     def query(self) -> bool:
-        with _relaxed_capture_mode():
+        with relaxed_capture_mode():
             return bool(self.event.query())
 
     def synchronize(self) -> None:
-        with _relaxed_capture_mode():
+        with relaxed_capture_mode():
             self.event.synchronize()
-
-
-@contextlib.contextmanager
-def _relaxed_capture_mode() -> Iterator[None]:
-    """Let this thread allocate, or wait for the GPU. In CUDA's default mode, that breaks a capture on any thread."""
-    exchange_mode = _load_mode_exchange()
-    mode = ctypes.c_int(RELAXED_CAPTURE)
-    exchange_mode(ctypes.byref(mode))
-    try:
-        yield
-    finally:
-        exchange_mode(ctypes.byref(mode))
-
-
-@functools.cache
-def _load_mode_exchange() -> Callable[[Any], object]:
-    """Return the driver's function that swaps a thread's capture mode. PyTorch has no binding for it."""
-    try:
-        if torch.version.hip:  # Search PyTorch's own libraries, because the system may have another copy of HIP.
-            return ctypes.CDLL(torch._C.__file__).hipThreadExchangeStreamCaptureMode
-        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
-    except OSError, AttributeError:  # This is neither NVIDIA's driver nor AMD's.
-        return lambda mode: None
 
 
 class CudaStream:
@@ -134,7 +109,7 @@ class CudaStream:
     @contextlib.contextmanager
     def _current(self) -> Iterator[None]:
         # A new thread begins on GPU 0. Without `device`, leaving the stream would create a context there.
-        with _relaxed_capture_mode(), torch.cuda.device(self._device), torch.cuda.stream(self._stream):
+        with relaxed_capture_mode(), torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             yield
 
     def do(self, work: Callable[[], object]) -> None:
@@ -169,7 +144,7 @@ class PinnedMemory:
     def __init__(self, device: torch.device, memory: memoryview) -> None:
         array = np.frombuffer(memory, dtype=np.uint8)
         # Without `device`, every rank would create a context on GPU 0.
-        with _relaxed_capture_mode(), torch.cuda.device(device):
+        with relaxed_capture_mode(), torch.cuda.device(device):
             status = int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
         if status == 0:
             PinnedMemory.total_bytes += array.nbytes
@@ -203,39 +178,32 @@ def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
     [device] = devices
     if device.type != CUDA:
         return None
+    outbound, inbound = _copy_streams(device)
     return Accelerator(
         device,
         training=CudaStream(device),
-        outbound=CudaStream(device, torch.cuda.Stream(device)),
-        inbound=CudaStream(device, torch.cuda.Stream(device)),
+        outbound=outbound,
+        inbound=inbound,
         register=functools.partial(PinnedMemory, device),
         free_bytes=functools.partial(_spare_bytes, device),
     )
 
 
+@functools.cache
+def _copy_streams(device: torch.device) -> tuple[CudaStream, CudaStream]:
+    """Return the device's outbound and inbound stream. All learners of the process use the same two."""
+    return CudaStream(device, create_private_stream(device)), CudaStream(device, create_private_stream(device))
+
+
 def _spare_bytes(device: torch.device) -> int:
-    """Return the memory that was unused even at this process's peak. PyTorch's cache counts as free."""
-    reserved_bytes = torch.cuda.memory_reserved(device)
-    free_bytes, _ = torch.cuda.mem_get_info(device)
-    peak_bytes = torch.cuda.max_memory_allocated(device)
-    # A graph's activations come on top of the peak, unless that is still the peak of its capture. In that case, the
-    # sum counts them twice, and so exceeds all that PyTorch has reserved.
-    with_graphs_bytes = min(peak_bytes + _graph_bytes(device, reserved_bytes), reserved_bytes)
-    needed_bytes = max(peak_bytes, with_graphs_bytes)
-    return max(0, int(free_bytes + reserved_bytes - needed_bytes))
+    """Return the device's memory that PyTorch has not reserved, even at this process's peak.
 
-
-@functools.lru_cache(1)
-def _graph_bytes(device: torch.device, _reserved_bytes: int) -> int:
-    """Return the memory that looks free, but that CUDA graphs use in their private pools when they replay.
-
-    A memory snapshot is slow, so the result is cached until `_reserved_bytes` changes.
+    PyTorch's cache is not spare. A cached block serves only the stream that allocated it, so a copy stream could get
+    that memory only by emptying the cache, which synchronizes the device.
     """
-    if torch.cuda.get_allocator_backend() != "native":  # The other allocators have no snapshots.
-        return 0
-    segments = [segment for segment in torch.cuda.memory_snapshot() if segment["device"] == device.index]
-    private = [segment for segment in segments if any(segment["segment_pool_id"])]
-    return sum(segment["total_size"] - segment["allocated_size"] for segment in private)
+    free_bytes, _ = torch.cuda.mem_get_info(device)
+    released_bytes = torch.cuda.max_memory_reserved(device) - torch.cuda.memory_reserved(device)
+    return max(0, int(free_bytes - released_bytes))
 
 
 class AsyncHostCopy:
