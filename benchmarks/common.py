@@ -24,7 +24,7 @@ OUT = ROOT / "benchmarks" / "out"
 
 
 def circumstances() -> dict[str, Any]:
-    """Return the commit (with `+` if the tree is dirty, empty without git), versions, processor and cores."""
+    """Return the commit (with `+` if the code has changed, empty without git), versions, processor and cores."""
 
     def git(*words: str) -> str:
         if shutil.which("git") is None:
@@ -33,7 +33,7 @@ def circumstances() -> dict[str, Any]:
 
     names = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
     return {
-        "commit": git("rev-parse", "--short", "HEAD") + ("+" if git("status", "--porcelain") else ""),
+        "commit": git("rev-parse", "--short", "HEAD") + ("+" if git("status", "--porcelain", ":!docs") else ""),
         "atoll": atoll.__version__,
         "torch": str(torch.__version__),
         "python": platform.python_version(),

@@ -14,8 +14,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from atoll.errors import ConfigError
-
 VOCABULARY = 256
 ROPE_BASE = 10_000.0
 
@@ -40,9 +38,9 @@ class ModelConfig:
     def __post_init__(self) -> None:
         for field in ("layers", "width", "heads", "hidden", "context", "vocabulary"):
             if getattr(self, field) < 1:
-                raise ConfigError(f"{field}={getattr(self, field)} must be at least 1")
+                raise ValueError(f"{field}={getattr(self, field)} must be at least 1")
         if self.width % (2 * self.heads):
-            raise ConfigError(f"width={self.width} must be a multiple of 2*heads={2 * self.heads}")
+            raise ValueError(f"width={self.width} must be a multiple of 2*heads={2 * self.heads}")
 
 
 MODELS = {
@@ -139,7 +137,7 @@ class ByteModel(nn.Module):
     def forward(self, tokens_BT: Tensor) -> Tensor:
         """Map int64 [B, T], T <= context, to logits [B, T, V]."""
         if tokens_BT.shape[1] > self.config.context:
-            raise ConfigError(f"length={tokens_BT.shape[1]} must be at most the model's context={self.config.context}")
+            raise ValueError(f"length={tokens_BT.shape[1]} must be at most the model's context={self.config.context}")
         x_BTC = F.rms_norm(self.embed(tokens_BT), (self.config.width,))
         for block in self.blocks:
             x_BTC = block(x_BTC)
@@ -157,7 +155,7 @@ def initialize_layer(module: nn.Module) -> None:
 def build_model(name: str, seed: int) -> ByteModel:
     """Build a model by name, fp32 on the CPU. The seed determines its weights; the global random state is unchanged."""
     if name not in MODELS:
-        raise ConfigError(f"model={name!r} is unknown; use one of {', '.join(MODELS)}")
+        raise ValueError(f"model={name!r} is unknown; use one of {', '.join(MODELS)}")
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return ByteModel(MODELS[name])

@@ -16,6 +16,11 @@ def family(root: psutil.Process) -> list[psutil.Process]:
         return []
 
 
+def cpu_s(root: psutil.Process) -> float:
+    """Return the CPU time of a process and its living descendants."""
+    return sum(sum(process.cpu_times()[:2]) for process in family(root))
+
+
 def kill(root: psutil.Popen) -> None:
     for process in family(root):
         with contextlib.suppress(psutil.NoSuchProcess):

@@ -14,8 +14,9 @@ from typing import Self
 
 import psutil
 
+from atoll.errors import RunError
 from benchmarks.common import ROOT
-from benchmarks.speed.processes import family, kill
+from benchmarks.speed.processes import cpu_s, kill
 from benchmarks.table.scripts import gate
 
 WAIT_S = 300
@@ -36,7 +37,7 @@ class Program:
         self._listener.settimeout(1)
         own = {gate.ADDRESS: str(self.folder / "gate"), "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
         self._environ = os.environ | own | dict(environ or {})
-        self._processes: list[psutil.Popen] = []
+        self.processes: list[psutil.Popen] = []
         self._scripts: list[socket.socket] = []
 
     def __enter__(self) -> Self:
@@ -48,8 +49,8 @@ class Program:
         self._scratch.cleanup()
 
     def kill(self) -> None:
-        while self._processes:
-            kill(self._processes.pop())
+        while self.processes:
+            kill(self.processes.pop())
         while self._scripts:
             self._scripts.pop().close()
 
@@ -60,10 +61,10 @@ class Program:
             for command in commands:
                 words = list(map(str, command))
                 streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-                self._processes.append(psutil.Popen(words, cwd=self.folder, env=self._environ, **streams))
+                self.processes.append(psutil.Popen(words, cwd=self.folder, env=self._environ, **streams))
         while len(self._scripts) < self._script_count:
-            if time.perf_counter() > began_s + WAIT_S or any(process.poll() for process in self._processes):
-                sys.exit(f"a program has not begun to train:\n{(self.folder / 'log').read_text()}")
+            if time.perf_counter() > began_s + WAIT_S or any(process.poll() for process in self.processes):
+                raise RunError(f"a program has not begun to train:\n{(self.folder / 'log').read_text()}")
             with suppress(TimeoutError):
                 script, _ = self._listener.accept()
                 script.settimeout(WAIT_S)
@@ -75,8 +76,8 @@ class Program:
             pid, _, _ = struct.unpack("3i", script.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             victim = psutil.Process(pid)
             victim.kill()
-        if victim in self._processes:
-            self._processes.pop(self._processes.index(victim)).wait()
+        if victim in self.processes:
+            self.processes.pop(self.processes.index(victim)).wait()
 
     def window(self, steps: int) -> float:
         """Let each script train, and return the seconds per step at their mean speed."""
@@ -84,12 +85,12 @@ class Program:
             script.send(str(steps).encode())
         answers = [script.recv(64) for script in self._scripts]
         if not all(answers):
-            sys.exit(f"a program has ended:\n{(self.folder / 'log').read_text()}")
+            raise RunError(f"a program has ended:\n{(self.folder / 'log').read_text()}")
         return len(answers) / sum(steps / float(answer) for answer in answers)
 
     def cpu_s(self) -> float:
         """Return the CPU time that all its processes have used so far."""
-        return sum(sum(process.cpu_times()[:2]) for root in self._processes for process in family(root))
+        return sum(map(cpu_s, self.processes))
 
 
 def under_atoll(command: Command, learners: int) -> Command:

@@ -64,7 +64,7 @@ def time_steps(job: str, program: Program, bare: Program, windows: Windows) -> R
     return Row(job, "ms", ratio * bare_ms, "the bare program", bare_ms, (low, high))
 
 
-def _interval_note(run: Path) -> str:
+def interval_note(run: Path) -> str:
     """Return a remark if the syncer has lengthened the interval, because fewer merges flatter the row."""
     stretch = max((line["stretch"] for line in tape_lines(run, "quorumline")), default=1)
     return f", at up to {stretch} times the interval" if stretch > 1 else ""
@@ -91,7 +91,7 @@ def program_rows(
         joined_s = joined.start(under_atoll(command, learners))
         yield Row(f"First step: {title}", "s", joined_s, "the bare program", bare_s)
         row = time_steps(f"Step: {title}", joined, bare, windows)
-        yield row._replace(job=row.job + _interval_note(joined.folder / "run"))
+        yield row._replace(job=row.job + interval_note(joined.folder / "run"))
         if kills:
             bare.kill_script()
             bare_s = bare.start(command)
@@ -99,13 +99,18 @@ def program_rows(
             yield Row(f"First step after a kill: {title}", "s", joined.start(), "the bare program", bare_s)
 
 
+def lighthouse_for(replicas: int) -> tuple[Command, dict[str, str]]:
+    """Return the command of torchft's coordinator, and the variables with which scripts use it."""
+    address = f"127.0.0.1:{free_port()}"
+    command = torchft_setup.PYTHON, torchft_setup.LIGHTHOUSE, "--min_replicas", replicas, "--bind", address
+    return command, {"TORCHFT_LIGHTHOUSE": f"http://{address}", "GLOO_SOCKET_IFNAME": "lo"}
+
+
 def _torchft_row(size: str, title: str, windows: Windows) -> Row:
     """Time torchft beside a bare loop on its own Python."""
     torchft_setup.install()
     command = torchft_setup.PYTHON, *script("torch_loop", size)
-    address = f"127.0.0.1:{free_port()}"
-    lighthouse = torchft_setup.PYTHON, torchft_setup.LIGHTHOUSE, "--min_replicas", COPIES, "--bind", address
-    environ = {"TORCHFT_LIGHTHOUSE": f"http://{address}", "GLOO_SOCKET_IFNAME": "lo"}
+    lighthouse, environ = lighthouse_for(COPIES)
     with Program(COPIES) as bare, Program(COPIES, environ) as diloco:
         bare.start(*[command] * COPIES)
         diloco.start(lighthouse, *[command] * COPIES)

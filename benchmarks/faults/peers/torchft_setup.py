@@ -28,6 +28,11 @@ def install() -> None:
     subprocess.run([PYTHON, "-m", "pip", "install", "--quiet", "-c", ROOT / "constraints.txt", *packages], check=True)
 
 
+def version() -> str:
+    script = "from importlib.metadata import version; print(version('torchft'))"
+    return subprocess.check_output([PYTHON, "-c", script], text=True).strip()
+
+
 def manager_of(
     model: nn.Module, optimizer: torch.optim.Optimizer, host: str, name: str, timeout_s: float, **options: Any
 ) -> Any:

@@ -21,11 +21,12 @@ def shard(model: LanguageModel) -> None:
         fully_shard(module)
 
 
-def torchft_diloco(model: LanguageModel, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
+def torchft_diloco(
+    model: nn.Module, layers: list[nn.Module], optimizer: torch.optim.Optimizer
+) -> AbstractContextManager[object]:
     from benchmarks.faults.peers.torchft_setup import diloco, manager_of
 
     manager = manager_of(model, optimizer, "127.0.0.1", f"site{os.getpid()}", timeout_s=600, use_async_quorum=False)
-    layers: list[nn.Module] = [model.embed, *model.blocks, model.lm_head]
     return diloco(manager, layers, optimizer, outer_lr=1.0, outer_momentum=0.9, delay_steps=11, alpha=0.5)
 
 
@@ -41,8 +42,9 @@ def main(size_name: str) -> None:
         import atoll
 
         learner = atoll.join(model, optimizer)
+    layers = [model.embed, *model.blocks, model.lm_head]
     gate = Gate()
-    with torchft_diloco(model, optimizer) if "TORCHFT_LIGHTHOUSE" in os.environ else nullcontext():
+    with torchft_diloco(model, layers, optimizer) if "TORCHFT_LIGHTHOUSE" in os.environ else nullcontext():
         for rows in map(torch.from_numpy, random_rows(size.rows)):
             loss = nn.functional.cross_entropy(model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
             optimizer.zero_grad()

@@ -39,25 +39,26 @@ def available_modes() -> list[str]:
 def trial_run(mode: str) -> str:
     """Train in a temporary folder, and describe the result. Raises RunError if anything is wrong with it."""
     learners = 2 if mode in MODES else 1
+    torchrun = [] if mode in MODES else ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    script = [sys.executable, *torchrun, "-m", "atoll.testing.trial_script", mode, str(learners)]
+    with tempfile.TemporaryDirectory(prefix="atoll-doctor-", ignore_cleanup_errors=True) as folder:
+        result = checked_run(script, Path(folder), learners, kills=KILLS.get(mode, 0))
+    return f"{MODES.get(mode, 'on two ranks')}: {result}"
+
+
+def checked_run(script: list[str], folder: Path, learners: int, *, kills: int = 0) -> str:
+    """Run a script that trains the trial's model in this folder, and describe the result. Raises RunError."""
     first_two_gpus = gpus_of(os.environ).names[:2]
     environ = os.environ | variables_selecting(os.environ, first_two_gpus)
     environ.pop(JOIN, None)
-    with tempfile.TemporaryDirectory(prefix="atoll-doctor-", ignore_cleanup_errors=True) as folder:
-        try:
-            done = subprocess.run(
-                _command(mode, learners), cwd=folder, env=environ, capture_output=True, text=True, timeout=TIMEOUT_S
-            )
-        except subprocess.TimeoutExpired:
-            raise RunError(f"it did not end in {TIMEOUT_S} s") from None
-        _check_restarts(done, Path(folder), planned_sessions=learners + KILLS.get(mode, 0))
-        return f"{MODES.get(mode, 'on two ranks')}: {_check_result(Path(folder), learners)}"
-
-
-def _command(mode: str, learners: int) -> list[str]:
     options = ["--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", f"--learners={learners}"]
-    torchrun = [] if mode in MODES else ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    script = [sys.executable, *torchrun, "-m", "atoll.testing.trial_script", mode, str(learners)]
-    return atoll_command("run", *options, "--", *script)
+    command = atoll_command("run", *options, "--", *script)
+    try:
+        done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, text=True, timeout=TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        raise RunError(f"it did not end in {TIMEOUT_S} s") from None
+    _check_restarts(done, folder, planned_sessions=learners + kills)
+    return _check_result(folder, learners)
 
 
 def _check_restarts(done: subprocess.CompletedProcess[str], folder: Path, planned_sessions: int) -> None:

@@ -59,6 +59,10 @@ class Counter(nn.Module):  # type: ignore[misc]
         return {"loss": self.factor * nn.functional.cross_entropy(logits, VOCABULARY - 1 - inputs)}
 
 
+type Train = Callable[[str, Counter, torch.device, Callable[[], None]], None]
+"""Trains a model in a mode, calls its last argument after each step, and saves the model."""
+
+
 class InjectedFaults:
     """Causes the faults of a mode: an overflow in fp16, and in bf16 a kill and a slow evaluation."""
 
@@ -182,14 +186,15 @@ def _compiler(device: torch.device) -> str:
     return "inductor" if device.type == "cuda" and can_build else "aot_eager"
 
 
-def main(mode: str, learners: int) -> None:
-    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
-    model = Counter()
+def default_device() -> torch.device:
+    return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+
+
+def run_trial(train: Train, mode: str, model: Counter, device: torch.device, learners: int) -> None:
+    """Train with the mode's faults, and write this learner's figures."""
     folder = Path("out", os.environ["ATOLL_NAME"])
     faults = InjectedFaults(mode, model, folder, learners)
     folder.mkdir(parents=True, exist_ok=True)
-    has_trainer = is_installed("transformers") and is_installed("accelerate")
-    train = with_trainer if has_trainer else with_loop
     train(mode, model, device, faults.after_step)
     if _is_first_rank():
         peak_bytes = torch.cuda.max_memory_allocated() if device.type == streams.CUDA else 0
@@ -197,6 +202,12 @@ def main(mode: str, learners: int) -> None:
     if torch.distributed.is_initialized():  # A rank that exits with a live process group can abort.
         torch.distributed.barrier()
         torch.distributed.destroy_process_group()
+
+
+def main(mode: str, learners: int) -> None:
+    has_trainer = is_installed("transformers") and is_installed("accelerate")
+    train = with_trainer if has_trainer else with_loop
+    run_trial(train, mode, Counter(), default_device(), learners)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import BALANCE_MAX, largest_balanced_fragments, make_layout
 from benchmarks.recipe.model import MODELS, ByteModel, ModelConfig, build_model, rotate
@@ -90,11 +89,11 @@ def test_build_model__same_seed_same_bits_and_global_chance_is_left_alone():
 
 
 def test_model__wrong_names_lengths_and_shapes_are_refused():
-    with pytest.raises(ConfigError, match="model='huge' is unknown; use one of micro, mini, tiny, "):
+    with pytest.raises(ValueError, match="model='huge' is unknown; use one of micro, mini, tiny, "):
         build_model("huge", 0)
-    with pytest.raises(ConfigError, match="length=13 must be at most the model's context=12"):
+    with pytest.raises(ValueError, match="length=13 must be at most the model's context=12"):
         nano()(torch.zeros(1, 13, dtype=torch.int64))
-    with pytest.raises(ConfigError, match="width=18 must be a multiple of"):
+    with pytest.raises(ValueError, match="width=18 must be a multiple of"):
         ModelConfig(layers=1, width=18, heads=2, hidden=8, context=8)
-    with pytest.raises(ConfigError, match="layers=0"):
+    with pytest.raises(ValueError, match="layers=0"):
         ModelConfig(layers=0, width=16, heads=2, hidden=8, context=8)

@@ -54,21 +54,22 @@ class Compare(Method):
 def run_trials(options: Compare) -> str:
     """Train and measure both sides with each seed, and return the report."""
     check(options)
-    evaluation = evaluation_command(options.eval)
-
-    def result_of(seed: int, sites: int, run_options: RunOptions) -> Result:
-        side = side_of(options, seed, sites, run_options)
-        run = side.run_in(options.run)
-        train(side, run)
-        return measure(side, run, evaluation)
-
     pairs = []
     for seed in range(1, options.seeds + 1):
-        alone = result_of(seed, 1, options_alone(options))
-        sites = result_of(seed, options.learners, options_on_sites(options, alone))
+        alone = result_of(options, seed, 1, options_alone(options))
+        sites = result_of(options, seed, options.learners, options_on_sites(options, alone))
         pairs.append(Pair(alone, sites))
     machine = describe_machine(gpus_of(os.environ))
-    return report_of(pairs, options.learners, machine, is_held_out=evaluation is not None)
+    return report_of(pairs, options.learners, machine, is_held_out=options.eval is not None)
+
+
+def result_of(options: Compare, seed: int, sites: int, run_options: RunOptions) -> Result:
+    """Train one side, and measure it."""
+    evaluation = evaluation_command(options.eval)
+    side = side_of(options, seed, sites, run_options)
+    run = side.run_in(options.run)
+    train(side, run)
+    return measure(side, run, evaluation)
 
 
 def check(options: Compare) -> None:
