@@ -21,7 +21,7 @@ def source_texts() -> Iterator[str]:
     """Yield each distinct file once, in a fixed random order."""
     roots = {Path(sysconfig.get_path("stdlib")), Path(np.__file__).parents[1]}
     found = (folder / name for root in roots for folder, _, names in root.walk() for name in names)
-    paths = sorted({path for path in found if path.suffix in SUFFIXES})
+    paths = sorted({path for path in found if path.suffix in SUFFIXES and path.is_file()})
     random.Random(0).shuffle(paths)
     seen = set()
     for path in paths:
