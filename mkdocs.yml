@@ -33,6 +33,7 @@ nav:  # Pages have no titles here, so that each has only one name: its heading.
   - Results:
       - reference/quality.md
       - reference/speed.md
+      - reference/gpu.md
       - benchmarks/paper/README.md
       - benchmarks/README.md
   - Reference:

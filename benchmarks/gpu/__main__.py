@@ -93,8 +93,6 @@ def main(words: Sequence[str]) -> int:
     page = out / PAGE.name if options.tiny else PAGE
     if options.tiny:
         page.write_text(PAGE.read_text())
-    # The scripts run in folders of their own, and import this package.
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     failed = [name for name in options.parts or PARTS if not run_part(name, page, out, is_tiny=options.tiny)]
     print(f"\nThe results are in {page}, and the logs in {out}.")
     if failed:
@@ -103,4 +101,6 @@ def main(words: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
+    # The scripts run in folders of their own, and import this package.
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     sys.exit(run_command(main, sys.argv[1:]))

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import psutil
 
 from atoll.common.units import format_quantity
+from atoll.errors import RunError
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.config import INTERVAL
 from atoll.storage.tape.records import QuorumLine, ReportLine
@@ -78,6 +79,8 @@ def time_steps(folder: Path, is_tiny: bool) -> Iterator[Cells]:
 
 def torchft_cells(size: str, pairs: int) -> Cells:
     """Time torchft beside a bare loop on its own Python."""
+    if not torchft_setup.LIGHTHOUSE.exists():
+        raise RunError("torchft is not installed; run `make gpu` once with a network")
     command = loop(size, 1, torchft_setup.PYTHON)
     lighthouse, environ = lighthouse_for(replicas=1)
     with Program(1) as bare, Program(1, environ) as diloco:

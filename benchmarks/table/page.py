@@ -25,7 +25,8 @@ def markdown_table(rows: Sequence[Cells]) -> str:
 
 
 def _line(cells: Sequence[object]) -> str:
-    return f"| {' | '.join(map(str, cells))} |\n"
+    texts = (" ".join(str(cell).splitlines()).replace("|", r"\|") for cell in cells)
+    return f"| {' | '.join(texts)} |\n"
 
 
 def replace_once(page: str, heading: str, pattern: str, text: str) -> str:
