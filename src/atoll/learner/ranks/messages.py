@@ -44,6 +44,16 @@ class RankMessage(msgspec.Struct, frozen=True):
     """A message from the leader or to it."""
 
 
+class MemoryNeeded(RankMessage, frozen=True):
+    """Precedes `SessionStart`, so that no rank has allocated its buffers yet. Answered with `MemoryChecked`."""
+
+    bytes_by_machine: dict[str, int]
+
+
+class MemoryChecked(RankMessage, frozen=True):
+    """The machines of one rank, or of several, have enough memory."""
+
+
 class SessionStart(RankMessage, frozen=True):
     """The leader has joined. Ranks on the same machine also receive the descriptor of the shared memory."""
 
@@ -103,6 +113,19 @@ class LateLeases(RankMessage, frozen=True):
     """Leases that cannot wait for the end of the step."""
 
     leases: Answers
+
+
+class Skipping(RankMessage, frozen=True):
+    """A rank begins to skip a stream's batches, or has ended and waits for `SkipsEnded`."""
+
+    rank: int
+    has_ended: bool
+
+
+class SkipsEnded(RankMessage, frozen=True):
+    """No rank is skipping anymore, so these may go on."""
+
+    ranks: tuple[int, ...]
 
 
 class Over(RankMessage, frozen=True):
@@ -250,6 +273,28 @@ class GetBlocks(RankMessage, frozen=True):
     fragment: int
     inbox: int | None
     payload: str
+
+
+# ---------------------------------------------------------------- replicas on one machine
+
+
+class SharedFile(RankMessage, frozen=True):
+    """Comes with the descriptor of the replicas' shared buffers."""
+
+
+class FillInbox(RankMessage, frozen=True):
+    """A secondary has finished reading this inbox, and needs the inputs of its next order in it."""
+
+    fragment: int
+    inbox: int | None
+    """None for a `Revert`, which reads the fragment's anchor itself."""
+
+
+class InboxFilled(RankMessage, frozen=True):
+    """Answer to `FillInbox`: the inbox may be read."""
+
+    anchor_bytes: int
+    """Size of the anchor in it, which depends on its format; 0 if there is none."""
 
 
 ACTIONS = (Capture, CaptureSeed, CopyOut, ApplyUpdate, Revert)
