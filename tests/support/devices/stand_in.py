@@ -1,4 +1,4 @@
-"""A torch device that is not the CPU, made of host memory. Needs only a CPU build of torch (tried: 2.13).
+"""A torch device that is not the CPU, made of host memory. Needs only a CPU build of torch.
 
 Tensors are plain ones with addresses and views. Mixing devices and .numpy() fail. Work on a second stream is done as
 late as the order of a real one allows. The device counts waits, its memory and pinned memory, and can be full.

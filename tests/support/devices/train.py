@@ -1,6 +1,6 @@
 """Trains on a device, and prints what Atoll did to it as JSON: `python -m tests.support.devices.train DEVICE [BUDGET]`.
 
-DEVICE: cuda | sim (both from stand_in.py) | lazy | xla. `sim` has no float64, like Apple's GPUs.
+DEVICE: cuda or sim, both from stand_in.py. `sim` has no float64, like Apple's GPUs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import torch
 import torch._dynamo  # This import must come before torch.cuda is replaced.
@@ -22,22 +22,6 @@ from torch import nn
 import atoll
 from tests.support.devices import stand_in
 from tests.support.devices.stand_in import state
-
-
-def open_device(kind: str) -> tuple[torch.device, Callable[[], None], Callable[[], int]]:
-    """Return the device, the function that ends a step, and one that counts compilations."""
-    if kind == "lazy":
-        from torch._lazy import mark_step, metrics, ts_backend
-
-        ts_backend.init()
-        return torch.device("lazy"), mark_step, lambda: metrics.counter_value("UncachedCompile")
-    if kind == "xla":
-        import torch_xla
-        from torch_xla.debug.metrics import metric_data
-
-        return torch_xla.device(), torch_xla.sync, lambda: metric_data("CompileTime")[0]
-    state.float64 = kind != "sim"
-    return stand_in.install(kind), lambda: None, int
 
 
 def make_model() -> nn.Module:
@@ -60,7 +44,8 @@ def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
     model = make_model()
     rows = torch.arange(0, 2100, 100)
     twin = copy.deepcopy(model)
-    (device, end_step, compilations) = open_device(kind)
+    state.float64 = kind != "sim"
+    device = stand_in.install(kind)
     optimizer = torch.optim.SGD(model.to(device).parameters(), lr=0.5, foreach=False)
     inputs = rows.to(device)
     tokens = torch.tensor(len(rows)).to(device)
@@ -76,14 +61,12 @@ def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
         else:
             loss.backward()
         optimizer.step()
-        end_step()
         state.step += 1
         return loss.detach()
 
     first_loss = train_step().item()
     own_bytes = state.used
     peaks = []
-    compiled = []
     waits = Counter()
     quiet_steps = 0
     with extra_memory(peaks, own_bytes):
@@ -103,8 +86,7 @@ def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
                 waits["exchange" if exchanged else "quiet"] += state.waits
                 if not exchanged:
                     quiet_steps += 1
-                compiled.append(compilations())
-    result = {"waits": waits, "quiet_steps": quiet_steps, "extra_bytes": max(peaks), "compilations": compiled}
+    result = {"waits": waits, "quiet_steps": quiet_steps, "extra_bytes": max(peaks)}
     print(json.dumps(result | {"loss_ratio": loss.item() / first_loss, "sum": checksum(model)}))
     return 0
 

@@ -1,6 +1,5 @@
 """The `ModelBackend` of a torch module."""
 
-import importlib
 import weakref
 from typing import Any
 
@@ -11,7 +10,7 @@ from torch import Tensor, nn
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError
 from atoll.learner.backend import DeviceScalar, ModelBackend
-from atoll.learner.pytorch.flat import PIECE_VALUES, TRACED, gather, scatter_, tensors_of
+from atoll.learner.pytorch.flat import PIECE_VALUES, gather, scatter_, tensors_of
 from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
 from atoll.learner.pytorch.names import FrozenRole, specs_of
@@ -81,7 +80,6 @@ class TorchBackend(ModelBackend):
     def write(self, part: Fragment, values: np.ndarray) -> None:
         self._before_copy()
         scatter_(self.tensors, part, torch.from_numpy(values), self._piece_values)
-        self._cut_trace()
 
     def views(self, part: Fragment, *, write: bool) -> list[np.ndarray] | None:
         if part.has_small_tensors:  # A call per tensor would cost more than a copy.
@@ -124,18 +122,8 @@ class TorchBackend(ModelBackend):
     def _before_copy(self) -> None:
         """Refresh the list of tensors, and read all pending scalars, because the copy waits for the device anyway."""
         self.tensors.refresh()
-        self._cut_trace()
         while self._unread:
             self._unread.pop().get()
-
-    def _cut_trace(self) -> None:
-        """End the graph that a lazy device, such as XLA, is recording.
-
-        If copies became part of the training step's graph, that graph would be compiled again for each fragment.
-        """
-        for device in self.devices:
-            if device.type in TRACED:
-                importlib.import_module(TRACED[device.type]).mark_step()
 
 
 def _is_flat_host_memory(tensor: Tensor) -> bool:

@@ -3,8 +3,6 @@
 import sys
 import time
 from collections.abc import Iterator
-from importlib import import_module
-from importlib.util import find_spec
 
 import numpy as np
 import torch
@@ -58,8 +56,6 @@ def _devices(*, every: bool) -> Iterator[tuple[torch.device, str]]:
             yield torch.device(kind, index), f"GPU {index} of {count}, {module.get_device_name(index)}"
     if torch.backends.mps.is_available():
         yield torch.device("mps", 0), "Apple GPU"
-    if find_spec("torch_xla"):
-        yield import_module("torch_xla").device(), "XLA"
 
 
 if __name__ == "__main__":

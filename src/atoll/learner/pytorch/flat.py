@@ -19,8 +19,6 @@ from atoll.tensors.layout import Fragment, RowSlice, TensorSpec
 
 PIECE_VALUES = 4 * 1024 * 1024
 """Most values that are processed at once, to avoid temporary memory of the size of a whole fragment."""
-TRACED = {"xla": "torch_xla.core.xla_model", "lazy": "torch._lazy"}
-"""Devices that record operations and compile them later, and the module with the `mark_step` of each."""
 # With these getters, `map` loops over thousands of tensors in C. A Python loop would cost more than the copies.
 _SHAPE = operator.attrgetter("shape")
 _IS_CPU = operator.attrgetter("is_cpu")
@@ -62,7 +60,7 @@ def _check_flat(flat: Tensor, fragment: Fragment) -> None:
 def pieces(tensors: Iterable[Tensor], values_max: int) -> Iterator[Tensor]:
     """Yield views of at most `values_max` values that cover the tensors in row-major order. Copies nothing."""
     for tensor in tensors:
-        if tensor.numel() <= values_max or tensor.device.type in TRACED:  # A traced device would compile each view.
+        if tensor.numel() <= values_max:
             yield tensor
         elif tensor.is_contiguous():
             yield from tensor.detach().view(-1).split(values_max)

@@ -94,8 +94,8 @@ def refs_of(model: nn.Module) -> Iterator[tuple[str, TensorRef]]:
 
 
 def has_address(tensor: Tensor) -> bool:
-    """Return whether a tensor has a memory address. DTensors, and meta, lazy and XLA tensors have none."""
-    if type(tensor) not in (nn.Parameter, Tensor) or tensor.device.type in ("meta", "lazy", "xla"):
+    """Return whether a tensor has a memory address. DTensors and meta tensors have none."""
+    if type(tensor) not in (nn.Parameter, Tensor) or tensor.is_meta:
         return False
     return bool(tensor.numel() and tensor.layout is torch.strided and tensor.data_ptr())
 

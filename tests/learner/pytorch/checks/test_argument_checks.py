@@ -129,6 +129,10 @@ def test_model__in_inference_mode__is_refused() -> None:
     one_line(error)
 
 
+class XlaParameter(nn.Parameter):
+    is_xla = True
+
+
 @pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
 def test_model__that_is_none_or_not_ready() -> None:
     integers = nn.Linear(2, 2)
@@ -141,6 +145,7 @@ def test_model__that_is_none_or_not_ready() -> None:
         (None, "not a torch.nn.Module"),
         (nn.LazyLinear(3), "forward pass"),
         (nn.Linear(2, 2, device="meta"), "load or initialize"),
+        (nn.ParameterList([XlaParameter(torch.ones(2))]), "only with JAX"),
         (integers, "complex64"),
         (empty, "no values"),
         (torch.jit.trace(nn.Linear(2, 2), torch.ones(1, 2)), "TorchScript"),

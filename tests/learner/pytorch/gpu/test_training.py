@@ -1,11 +1,8 @@
-"""Whole runs on devices that are not the CPU. `pytest -s` shows the waits, the memory and the compilations."""
+"""Whole runs on devices that are not the CPU. `pytest -s` shows the waits and the memory."""
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -13,20 +10,17 @@ import pytest
 import atoll
 from tests.support.devices import train
 from tests.support.forked import run_forked
-from tests.support.paths import ROOT
 from tests.support.real_runs import address_of
 from tests.support.tapes import audit
 
 SETTINGS = {"steps": 72, "interval": 24, "fragments": 3}
-COMPILATIONS_MAX = 20
-"""The step, and a few graphs per fragment. When each first appears depends on timing."""
 
 
 def check_run(output: str, run: Path) -> dict:
     """Check that the learner has learned, and ends with the bits of the model file. Returns its result."""
     result = json.loads(output.splitlines()[-1])
     model = train.make_model()
-    print(result | {"compilations": Counter(result["compilations"])})
+    print(result)
     atoll.load(model, run / "model/model.safetensors")
     assert result["sum"] == train.checksum(model)
     assert result["loss_ratio"] < 0.2
@@ -63,21 +57,9 @@ def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["lazy", "sim"])
-def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str) -> None:
+def test_another_device__trains_with_plain_copies(start, tmp_path: Path) -> None:
     syncer = start("syncer", settings=SETTINGS)
-    output = run_forked(train.main, kind, ATOLL_JOIN=address_of(syncer))
+    output = run_forked(train.main, "sim", ATOLL_JOIN=address_of(syncer))
     assert syncer.wait() == 0
-    assert f"{kind}:0, plain copies" in output
-    assert check_run(output, tmp_path / "run")["compilations"][-1] <= COMPILATIONS_MAX
-
-
-@pytest.mark.slow
-def test_xla__trains__and_stops_compiling(start, tmp_path: Path) -> None:
-    python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see CONTRIBUTING.md")
-    syncer = start("syncer", settings=SETTINGS | {"steps": 960})
-    environ = {"PJRT_DEVICE": "CPU", "ATOLL_JOIN": address_of(syncer), "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
-    output = subprocess.check_output([python, train.__file__, "xla"], env=os.environ | environ, text=True)
-    assert syncer.wait() == 0
-    compilations = check_run(output, tmp_path / "run")["compilations"]
-    assert compilations[-1] <= COMPILATIONS_MAX
+    assert "sim:0, plain copies" in output
+    check_run(output, tmp_path / "run")

@@ -67,6 +67,10 @@ def _check_is_materialized(name: str, parameter: Tensor) -> None:
             f"trainable parameter {name!r} is on the meta device; load or initialize it before join, and "
             "do not let device_map offload it"
         )
+    if parameter.is_xla:
+        raise ConfigError(
+            f"parameter {name!r} is on an XLA device, which Atoll supports only with JAX (docs/guide/jax.md)"
+        )
 
 
 def _check_wrappers(model: nn.Module) -> None:
