@@ -1,5 +1,5 @@
 # make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | fake-gpu | newest-PROGRAM | wheel | lint | docs | bench | audit RUN=DIR
-# TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.16.0); PIP_ARGS: extra arguments for pip.
+# TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.11.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python$(shell cat .python-version)
 VENV ?= .venv
 TORCH_SPEC ?=
@@ -51,19 +51,17 @@ check: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
 	$(PYTEST) -m "not slow" $(addprefix --ignore=,$(CORE))
 
+# The folder is emptied first, because pip would leave the packages of an earlier list in it.
 $(VENV)/.titan: $(VENV)/.dev tests/scripts/titan/requirements.txt
 	$(PIP) datasets tensorboard cloudpickle einops httpx pillow
-	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
+	rm -rf $(VENV)/titan
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
 	touch $@
 
 # megatron-core has no wheel for this Python, so build_helpers.py compiles its one native module.
-# litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
 $(VENV)/.slow: $(VENV)/.titan $(wildcard tests/scripts/*/requirements*.txt)
 	$(PIP) -e ".[torch,jax,dev,slow]"
-	$(PIP) --no-deps litdata zstd
-	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan-0.5 \
-		-r tests/scripts/titan/requirements-0.5.txt
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \
 		--ignore-requires-python --python-version 3.12 --only-binary :all: -r tests/scripts/megatron/requirements.txt
 	PYTHONPATH=$(VENV)/megatron $(BIN)/python tests/scripts/megatron/build_helpers.py
@@ -99,30 +97,29 @@ oldest-torch:
 		--ignore tests/learner/jax --ignore-glob "*/gpu/test_tra*" --ignore-glob "*/test_cuda_faults.py" \
 		-W "ignore:The epoch parameter" -W "ignore:You are using:FutureWarning"
 
-# The stand-in GPU runs under this CUDA build of PyTorch, which takes 5 GB. nvidia-cuda-crt has the last headers for it.
-NEWER_TORCH := $(VENV)/newer-torch
-$(NEWER_TORCH)/.installed: | $(VENV)/.dev
-	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --target $(NEWER_TORCH) \
-		torch==2.16.0 "nvidia-cuda-crt==13.2.*"
-	touch $@
-
-# The stand-in GPU of tests/support/fake_gpu/. It needs g++ 12.
+# The stand-in GPU of tests/support/fake_gpu/. It needs g++ 12, and compiles against the headers of the installed PyTorch.
 NATIVE := tests/support/fake_gpu/native
-CXX_FOR_CUDA := $(CXX) -std=c++20 -O1 -shared -fPIC \
-	$(addprefix -isystem $(NEWER_TORCH)/,nvidia/cu13/include nvidia/nccl/include torch/include)
-fake-gpu: $(VENV)/fake-gpu/libcuda.so.1 $(VENV)/fake-gpu/libkernels.so
+SITE_PACKAGES = $(shell $(BIN)/python -c "import sysconfig; print(sysconfig.get_path('platlib'))")
+CXX_FOR_CUDA = $(CXX) -std=c++20 -O1 -shared -fPIC \
+	$(addprefix -isystem $(SITE_PACKAGES)/,nvidia/cu13/include nvidia/nccl/include torch/include)
+fake-gpu: dev $(VENV)/fake-gpu/libcuda.so.1 $(VENV)/fake-gpu/libkernels.so
 slow-fake_gpu slow-fake_gpu-contract slow-examples $(addprefix slow-integrations-,jobs large programs): fake-gpu
 
-$(VENV)/fake-gpu/libcuda.so.1: $(NATIVE)/runtime.cpp $(NATIVE)/nccl.cpp $(NATIVE)/runtime.h $(NEWER_TORCH)/.installed
+# CUDA's headers include those of its compiler, which PyTorch does not install.
+$(VENV)/.cuda-headers: $(VENV)/.installed
+	$(PIP) nvidia-cuda-crt
+	touch $@
+
+$(VENV)/fake-gpu/libcuda.so.1: $(NATIVE)/runtime.cpp $(NATIVE)/nccl.cpp $(NATIVE)/runtime.h $(VENV)/.cuda-headers
 	mkdir -p $(@D)
 	$(CXX_FOR_CUDA) $(filter %.cpp,$^) -Wl,-soname,$(@F) -o $@
 
-$(VENV)/fake-gpu/libkernels.so: $(NATIVE)/kernels.cpp $(NATIVE)/runtime.h $(NEWER_TORCH)/.installed
+$(VENV)/fake-gpu/libkernels.so: $(NATIVE)/kernels.cpp $(NATIVE)/runtime.h $(VENV)/.cuda-headers
 	mkdir -p $(@D)
-	$(CXX_FOR_CUDA) $< -L$(NEWER_TORCH)/torch/lib -ltorch_cpu -lc10 -lc10_cuda -o $@
+	$(CXX_FOR_CUDA) $< -L$(SITE_PACKAGES)/torch/lib -ltorch_cpu -lc10 -lc10_cuda -o $@
 
 # Runs a program's contract with its newest release, on top of the dependencies of the pinned one.
-newest-torchtitan: CONTRACT := tests/fake_gpu/contract -k TestNewestTorchtitan
+newest-torchtitan: CONTRACT := tests/fake_gpu/contract -k TestTorchtitan
 newest-megatron-core: CONTRACT := tests/fake_gpu/contract -k TestMegatron
 newest-maxtext: CONTRACT := tests/integrations/contract -k TestMaxText
 $(NEWEST): newest-%: $(VENV)/.slow fake-gpu

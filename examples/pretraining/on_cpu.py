@@ -1,6 +1,8 @@
-"""`python -m torchtitan.train` on CPUs, with PyTorch 2.13 or 2.16. Its attention ignores document boundaries."""
+"""`python -m torchtitan.train` on CPUs. Its attention ignores document boundaries."""
 
+import dataclasses
 import functools
+import importlib
 import os
 import runpy
 import sys
@@ -9,12 +11,7 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import torch
-import torch._inductor.compile_fx  # Import this before StandIns is installed, or it would detect the fake Triton.
-import torch.nn.attention.varlen
-import torch.utils.flop_counter
-from torch.distributed import fsdp, pipelining
-
-IS_OLDER_TORCH = torch.__version__ < "2.16"
+from torch.distributed import fsdp
 
 
 class StandIns:
@@ -35,14 +32,11 @@ class StandIns:
         pass
 
 
-def drop_arguments(function, *names):
-    """Wrap `function` so that it ignores these keyword arguments, which only a newer PyTorch accepts."""
-
-    @functools.wraps(function, updated=())
-    def wrapper(*args, **kwargs):
-        return function(*args, **{name: value for name, value in kwargs.items() if name not in names})
-
-    return wrapper
+def install_stand_ins(*packages):
+    sys.meta_path.insert(0, StandIns(*packages))
+    routing = importlib.import_module("attn_gym.linear.context_parallel")
+    # torchtitan registers the fields of this class when it is imported.
+    routing.ContextParallelRouting = dataclasses.make_dataclass("ContextParallelRouting", [])
 
 
 def causal_attention(self, q, k, v, **_):
@@ -60,20 +54,12 @@ def all_to_all(outputs, inputs, group):
     torch._foreach_copy_(outputs, whole.split(output_sizes))
 
 
-def data_axes(context):
-    return ["dp_replicate", "dp_shard"] if context.dp_replicate_enabled else "dp_shard"
-
-
 def patch():
     """Replace the parts of PyTorch and torchtitan that need a GPU. A second call does nothing."""
     if any(type(finder).__name__ == "StandIns" for finder in sys.meta_path):  # a recipe may call this too
         return
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
-    sys.meta_path.append(StandIns("triton", "attn_gym", "renderers"))
-    if IS_OLDER_TORCH:
-        pipelining.analyze_pipeline_activation_liveness = object
-        pipelining.PipelineStageInfo = object
-        torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
+    install_stand_ins("attn_gym", "renderers", "torchao")
     torch.distributed.all_to_all = all_to_all
     torch.cpu.get_device_name = lambda _: "CPU"
     torch.cpu.current_device = lambda: 0
@@ -82,15 +68,11 @@ def patch():
         setattr(torch.cpu, name, lambda *_: {})
     torch._utils._get_available_device_type = lambda: "cpu"
 
-    from torchtitan.distributed import fsdp as sharding
     from torchtitan.models.common.attention import VarlenInnerAttention
 
     VarlenInnerAttention.forward = functools.wraps(VarlenInnerAttention.forward)(causal_attention)
     # Skip the scaling of gradients: Gloo has no scaled sum, and Adam ignores the scale anyway.
     fsdp.FSDPModule.set_gradient_divide_factor = lambda *_: None
-    if IS_OLDER_TORCH:
-        sharding.MixedPrecisionPolicy = drop_arguments(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
-        sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh(data_axes(context)), None)
 
 
 if __name__ == "__main__":

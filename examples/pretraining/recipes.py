@@ -1,5 +1,7 @@
 """Three data-parallel recipes for torchtitan. They do not import Atoll, and any number of sites runs them unchanged."""
 
+from dataclasses import replace
+
 import torch
 
 if not torch.cuda.is_available():
@@ -27,9 +29,10 @@ def small():
     config.model.layers = config.model.layers[:2]
     config.activation_remat = None
     for layer in config.model.layers:
-        layer.attention.rope.original_max_position_embeddings = 64
+        rope = layer.attention.rope
+        rope.scaling = replace(rope.scaling, original_max_position_embeddings=64)
     config.training.steps = 240
-    config.training.mixed_precision_param = "float32"
+    config.precision.param_dtype = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 256
     config.training.num_tokens_per_train_step = 512
     config.optim.optimizer.optimizers[0].lr = 2e-3

@@ -32,7 +32,7 @@ def test_the_package__passes_the_contract_and_its_own_tests(tmp_path: Path) -> N
     pip = sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--target", installed
     subprocess.run([*pip, package], check=True)
     environ = os.environ | {"PYTHONPATH": os.pathsep.join([str(installed), str(PACKAGES)])}
-    environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # Our environment's plugins do not fit OLMo-core's older libraries.
+    environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # The package's users do not have our plugins.
     tests = sys.executable, "-P", "-m", "pytest", "tests", "--basetemp", tmp_path / "runs"
     done = subprocess.run(tests, cwd=package, env=environ, capture_output=True, text=True)
     assert " 19 passed" in done.stdout, done.stdout + done.stderr

@@ -20,7 +20,6 @@ PREFIX = Path(sys.prefix)
 EXAMPLE = ROOT / "examples/pretraining"
 INSTALLED_IN = {
     "torchtitan": PREFIX / "titan",
-    "torchtitan 0.5": PREFIX / "titan-0.5",
     "megatron": PREFIX / "megatron",
     "maxtext": PREFIX / "maxtext",
 }
@@ -34,7 +33,7 @@ def _newest(folder: Path, pattern: str) -> Path:
 
 
 def _titan_checkpoint(lab: Lab, folder: Path) -> dict[str, torch.Tensor]:
-    """Load torchtitan's newest checkpoint, converted by the PyTorch version that wrote it."""
+    """Load torchtitan's newest checkpoint."""
     converter = sys.executable, "-m", "torch.distributed.checkpoint.format_utils", "dcp_to_torch"
     lab.finish(lab.start(*converter, _newest(folder, "checkpoint/*/step-*"), folder / "saved.pt"))
     return torch.load(folder / "saved.pt")
@@ -62,13 +61,6 @@ def _llama(kind: str, load_checkpoint: Any, checkpoint_files: str | None) -> Set
     )
 
 
-def titan_on_gpus(*packages: Path) -> Setup:
-    """Return torchtitan's setup, with these folders of packages before the usual ones."""
-    script = (SCRIPTS / "titan/on_gpu.py", "--module", "contract", "--config", "recipe")
-    python_path = (*NEWEST, *packages, *TITAN_ON_CPUS.python_path, EXAMPLE)
-    return fake_gpu.on_gpus(replace(TITAN_ON_CPUS, script=script, python_path=python_path))
-
-
 TITAN_ON_CPUS = Setup(
     script=(EXAMPLE / "on_cpu.py",),
     rope_setting="rope.theta",
@@ -84,7 +76,13 @@ PROGRAMS = {
     "trainer": _llama("trainer", _safetensors_checkpoint, "{site}/checkpoint-*/model.safetensors"),
     "lightning": _llama("lightning", _lightning_checkpoint, "{site}/epoch=*.ckpt"),
     "accelerate": _llama("accelerate", _accelerate_checkpoint, None),
-    "torchtitan": titan_on_gpus(),
+    "torchtitan": fake_gpu.on_gpus(
+        replace(
+            TITAN_ON_CPUS,
+            script=(SCRIPTS / "titan/on_gpu.py", "--module", "contract", "--config", "recipe"),
+            python_path=(*NEWEST, *TITAN_ON_CPUS.python_path, EXAMPLE),
+        )
+    ),
     "megatron": fake_gpu.on_gpus(
         Setup(
             script=(SCRIPTS / "megatron/pretrain_gpt.py",),
@@ -119,7 +117,7 @@ def skip_unless_installed(name: str) -> None:
     """Skip the test if a program is missing, or the stand-in GPU on which it runs."""
     if not INSTALLED_IN.get(name, PREFIX).exists():
         pytest.skip(MISSING.format(name))
-    if fake_gpu.CUDA_TORCH in PROGRAMS[name].python_path and not fake_gpu.KERNELS.exists():
+    if fake_gpu.SITE in PROGRAMS[name].python_path and not fake_gpu.KERNELS.exists():
         pytest.skip(fake_gpu.MISSING)
 
 

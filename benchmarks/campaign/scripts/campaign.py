@@ -24,7 +24,7 @@ def model():
     config.metrics.log_freq = 20
     config.dataloader.streaming_shuffle_buffer_size = SHUFFLED_DOCUMENTS
     if torch.cuda.is_available():
-        config.training.mixed_precision_param = "bfloat16"  # Its attention kernel has no fp32.
+        config.precision.param_dtype = "bfloat16"  # Its attention kernel has no fp32.
     return config
 
 

@@ -11,7 +11,7 @@ from atoll.testing.contract import Contract
 from atoll.testing.lab import Lab
 from atoll.testing.story import DIVIDED_BATCH_TOKENS, STEPS, Story
 from tests.support.fake_gpu import PLANT_FAULT, needs_fake_gpu, on_gpus
-from tests.support.programs import INSTALLED_IN, LOOP, PROGRAMS, requires, titan_on_gpus
+from tests.support.programs import LOOP, PROGRAMS, requires
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800), needs_fake_gpu]
 
@@ -23,11 +23,6 @@ class TestLoop(Contract):
 @requires("torchtitan")
 class TestTorchtitan(Contract):
     program = PROGRAMS["torchtitan"]
-
-
-@requires("torchtitan 0.5")
-class TestNewestTorchtitan(Contract):
-    program = titan_on_gpus(INSTALLED_IN["torchtitan 0.5"])
 
 
 @requires("megatron")

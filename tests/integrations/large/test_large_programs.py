@@ -166,7 +166,7 @@ def test_an_untested_mode__is_refused_by_name(name: str, mode: str, tmp_path: Pa
 
 @pytest.mark.parametrize(
     ("module", "release"),
-    [("megatron.training.training", "megatron-core==0.21.0"), ("maxtext.utils.train_utils", "maxtext==0.2.7")],
+    [("megatron.training.training", "megatron-core==0.21.0"), ("maxtext.utils.train_utils", "maxtext==0.2.8")],
 )
 def test_another_release__gets_one_line(start_python, tmp_path: Path, module: str, release: str) -> None:
     (file := tmp_path / f"{module.replace('.', '/')}.py").parent.mkdir(parents=True)

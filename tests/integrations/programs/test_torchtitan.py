@@ -22,7 +22,7 @@ from atoll.control.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
-from tests.support.fake_gpu import CUDA_TORCH, gpu_environ
+from tests.support.fake_gpu import gpu_environ
 from tests.support.guide_snippets import way_back
 from tests.support.launched_runs import merges
 from tests.support.programs import PROGRAMS, skip_unless_installed
@@ -74,10 +74,10 @@ def rows_of(folder: Path) -> list[tuple[int, int]]:
 
 
 def newest_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
-    """Load a site's newest checkpoint, converted by the PyTorch version that wrote it."""
+    """Load a site's newest checkpoint."""
     newest = max(folder.glob("checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
     converter = sys.executable, "-m", "torch.distributed.checkpoint.format_utils", "dcp_to_torch"
-    subprocess.run([*converter, newest, folder / "saved.pt"], env={"PYTHONPATH": str(CUDA_TORCH)}, check=True)
+    subprocess.run([*converter, newest, folder / "saved.pt"], check=True)
     return torch.load(folder / "saved.pt", map_location="cpu")
 
 

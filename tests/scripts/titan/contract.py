@@ -24,10 +24,7 @@ def recipe():
     config.hf_assets_path = witness.TOKENIZER
     config.model.layers[0].attention.rope.theta = witness.THETA
     config.training.steps = witness.STEPS
-    if hasattr(config, "precision"):  # From 0.5 on
-        config.precision.param_dtype = "float32"
-    else:
-        config.training.mixed_precision_param = "float32"
+    config.precision.param_dtype = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 4 * witness.ROW_TOKENS
     config.training.num_tokens_per_train_step = witness.RECIPE_BATCH_TOKENS or -1
     config.checkpointer = CheckpointManager.Config(interval=witness.SAVE_EVERY, keep_latest_k=2)
@@ -57,7 +54,7 @@ def split():
     ).model
     config.model.layers = config.model.layers[: 1 if os.environ["MODEL"] == "experts" else 2]
     config.training.num_tokens_per_train_step = 8 * witness.ROW_TOKENS
-    config.training.disable_cuda_graphs = True
+    config.training.disable_accelerator_graphs = True
     config.validator = None
     TrainingEngine.forward_backward = train.__defaults__[0]
     return config

@@ -22,7 +22,7 @@ def indexed():
     config.hf_assets_path = "tokenizer"
     config.activation_remat = None
     config.training.steps = int(os.environ.get("STEPS", 200))
-    config.training.mixed_precision_param = "float32"
+    config.precision.param_dtype = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 32
     config.checkpointer = CheckpointManager.Config(interval=20, keep_latest_k=2)
     packed = config.dataloader.dataset

@@ -12,11 +12,10 @@ import pytest
 from atoll.testing.lab import Setup
 from tests.support.paths import SCRIPTS
 
-CUDA_TORCH = Path(sys.prefix, "newer-torch")
 LIBRARIES = Path(sys.prefix, "fake-gpu")
 RUNTIME = LIBRARIES / "libcuda.so.1"
 KERNELS = LIBRARIES / "libkernels.so"
-PYTHON_PATH = (Path(__file__).with_name("site"), CUDA_TORCH)
+SITE = Path(__file__).with_name("site")
 PLANT_FAULT = SCRIPTS / "gpu_faults.py"
 MISSING = "`make fake-gpu` builds the stand-in GPU"
 
@@ -24,7 +23,7 @@ needs_fake_gpu = pytest.mark.skipif(not KERNELS.exists(), reason=MISSING)
 
 
 def gpu_environ(gpus: int = 2) -> dict[str, str]:
-    """Return the variables that give a process this many GPUs. It also needs PYTHON_PATH."""
+    """Return the variables that give a process this many GPUs. It also needs `python_path()`."""
     return {
         "LD_PRELOAD": str(RUNTIME),
         "FAKE_GPU_KERNELS": str(KERNELS),
@@ -35,9 +34,9 @@ def gpu_environ(gpus: int = 2) -> dict[str, str]:
 
 def python_path(*others: Path) -> str:
     """Return the PYTHONPATH of a process with GPUs."""
-    return os.pathsep.join(map(str, (*PYTHON_PATH, *others)))
+    return os.pathsep.join(map(str, (SITE, *others)))
 
 
 def on_gpus(program: Setup) -> Setup:
     """Return a program's setup for a machine with two GPUs."""
-    return replace(program, python_path=(*PYTHON_PATH, *program.python_path), environ=program.environ | gpu_environ())
+    return replace(program, python_path=(SITE, *program.python_path), environ=program.environ | gpu_environ())

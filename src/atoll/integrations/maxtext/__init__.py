@@ -5,7 +5,7 @@ from types import ModuleType
 from atoll.integrations.maxtext.fields import FIELDS
 from atoll.plugin import check_release
 
-REQUIREMENT = "maxtext==0.2.7"
+REQUIREMENT = "maxtext==0.2.8"
 INTERFACE = {
     "maxtext.utils.train_utils:setup_train_loop": "config recorder",
     "maxtext.utils.train_utils:create_training_optimizer": "config model",

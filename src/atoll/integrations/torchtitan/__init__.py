@@ -1,11 +1,12 @@
 """torchtitan as a learner. Its interface changes with every release, so this module checks that first."""
 
+import sys
 from importlib.util import find_spec
 from types import ModuleType
 
-from atoll.integrations.torchtitan.releases import installed_release, installed_version
 from atoll.plugin import check_release
 
+REQUIREMENT = "torchtitan==0.5.0"
 INTERFACE = {
     "trainer:Trainer.__init__": "config",
     "trainer:Trainer.engine_cls": "config",
@@ -22,21 +23,28 @@ INTERFACE = {
     "training_engine:TrainingEngine.save_checkpoint": "last_step",
     "components.checkpointer:BaseCheckpointManager._find_load_step": "folder max_step",
     "components.data.dataset:SingleDatasetConfig._build_iter_dataset": "dataset context dataset_iteration_policy",
+    "components.data.loader:GrainDataLoader.__init__": (
+        "config dp_world_size dp_rank tokenizer max_context_length num_tokens_per_microbatch vision_processor dp_ranks "
+        "kwargs"
+    ),
 }
 """The methods that Atoll wraps or calls, with their parameters."""
-LOADER = "components.data.loader:GrainDataLoader.__init__"
-LOADER_PARAMETERS = "config dp_world_size dp_rank tokenizer max_context_length num_tokens_per_microbatch"
 FIELDS = {
     "trainer:Trainer.Config": (
         "checkpointer create_seed_checkpoint dataloader dump_folder hf_assets_path model optim parallelism training "
         "validator"
     ),
-    "config.configs:TrainingConfig": "steps num_tokens_per_train_step num_tokens_per_microbatch_per_dp_rank",
+    "config.configs:TrainingConfig": (
+        "steps num_tokens_per_train_step num_tokens_per_microbatch_per_dp_rank disable_accelerator_graphs "
+        "accelerator_graph_per_microbatch_group"
+    ),
     "config.parallelism:ParallelismConfig": "num_pp_microbatches",
-    "components.checkpointer:BaseCheckpointManager.Config": "folder initial_load_path",
-    "components.data.loader:GrainDataLoader.Config": "dataset seed",
+    "components.checkpointer:BaseCheckpointManager.Config": "folder initial_load_path model_param_checkpoint_type_map",
+    "components.data.loader:GrainDataLoader.Config": "dataset seed balancer",
+    "components.optim.optim:Optim.Config": "enable_accelerator_graph",
+    "models.common.decoder:Decoder.Config": "max_context_length",
 }
-"""The fields of its config that Atoll reads or writes in all releases."""
+"""The fields of its config that Atoll reads or writes."""
 
 
 def attach(module: ModuleType) -> None:
@@ -46,11 +54,8 @@ def attach(module: ModuleType) -> None:
     """
     if module.__name__ == "torchtitan" and find_spec("torchtitan.trainer"):
         return
-    release = installed_release()
-    title = f"torchtitan {installed_version()}"
-    interface = INTERFACE | {LOADER: f"{LOADER_PARAMETERS} {release.loader_parameters}"}
-    check_release(title, release.requirement, _in_package(interface), _in_package(FIELDS))
-    check_release(title, release.requirement, {}, _in_package(release.fields))
+    version = getattr(sys.modules["torchtitan"], "__version__", "of an unknown version")
+    check_release(f"torchtitan {version}", REQUIREMENT, _in_package(INTERFACE), _in_package(FIELDS))
     from atoll.integrations.torchtitan.trainer import patch_trainer
 
     patch_trainer()

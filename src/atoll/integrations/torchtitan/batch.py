@@ -3,7 +3,6 @@
 import math
 from typing import Any
 
-from atoll.integrations.torchtitan.releases import installed_release
 from atoll.plugin import SiteBatch, TorchJob
 
 
@@ -22,7 +21,7 @@ def divide_batch(job: TorchJob, config: Any, engine: Any) -> None:
 
 def _captures_whole_steps(training: Any, device: Any) -> bool:
     """Return whether one graph holds all passes of a step, whose number then cannot change."""
-    has_variable_passes = any(getattr(training, name) for name in installed_release().variable_passes_settings)
+    has_variable_passes = training.disable_accelerator_graphs or training.accelerator_graph_per_microbatch_group
     return device.type != "cpu" and not has_variable_passes
 
 
@@ -35,7 +34,7 @@ def _site_batch(config: Any, layout: Any) -> SiteBatch:
     # torchtitan's micro-batch is one flat run of tokens. It may shrink only by whole contexts, so that documents keep
     # their length, and must stay divisible among the ranks of tensor and context parallelism.
     micro_tokens = config.training.num_tokens_per_microbatch_per_dp_rank
-    row_tokens = math.lcm(installed_release().context_length(config), layout.tp * layout.cp)
+    row_tokens = math.lcm(config.model.max_context_length, layout.tp * layout.cp)
     if micro_tokens % row_tokens:
         row_tokens = micro_tokens
     pipeline_batches = config.parallelism.num_pp_microbatches if layout.pp_enabled else 1

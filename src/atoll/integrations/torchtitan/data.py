@@ -12,7 +12,6 @@ from torchtitan.components.data.dataset import DatasetConcatConfig, SingleDatase
 from torchtitan.components.data.loader import GrainDataLoader
 
 from atoll.common.worker_state import Place
-from atoll.integrations.torchtitan.releases import installed_release
 from atoll.learner.data.file_stream import Inputs, can_lease
 from atoll.learner.data.sources import Raw
 from atoll.learner.pytorch.data.fingerprint import sample_checksum
@@ -51,9 +50,9 @@ def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
         dp_world_size=place.ranks,
         dp_rank=place.rank,
         tokenizer=trainer.tokenizer,
-        max_context_length=installed_release().context_length(trainer.config),
+        max_context_length=trainer.config.model.max_context_length,
         num_tokens_per_microbatch=trainer.config.training.num_tokens_per_microbatch_per_dp_rank,
-        vision_processor=getattr(trainer, "vision_processor", None),  # 0.4 has none, and ignores the argument.
+        vision_processor=trainer.vision_processor,
     )
     with contextlib.closing(loader):
         yield from loader

@@ -23,9 +23,7 @@ LAYER = re.compile(r"layers\.\d+\.")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
 EMBEDDING = "tok_embeddings.weight"
 HEAD = "lm_head.weight"
-UNSCALED = ("none", "NoneType")
-LLAMA_SCALED = ("llama", "Llama3ScalingConfig")
-SCALING_FIELDS = ("low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
+SCALING_FIELDS = ("factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
 
 
 class TitanRecipe:
@@ -131,7 +129,7 @@ class TitanRecipe:
         layer = self._model.layers[0]
         attention = layer.attention
         rope = layer.attention.rope
-        if _scaling_kind(rope) not in (*UNSCALED, *LLAMA_SCALED):
+        if rope.scaling is not None and not _is_llama_scaling(rope.scaling):
             return self._stored_config()
         return {
             "architectures": ["LlamaForCausalLM"],
@@ -146,7 +144,7 @@ class TitanRecipe:
             "max_position_embeddings": rope.max_context_length,
             "rms_norm_eps": model.norm.eps,
             "rope_theta": float(rope.theta),
-            "rope_scaling": _llama_scaling(rope) if _scaling_kind(rope) in LLAMA_SCALED else None,
+            "rope_scaling": None if rope.scaling is None else _llama_scaling(rope.scaling),
             "tie_word_embeddings": model.enable_weight_tying,
         } | self._special_tokens()
 
@@ -185,17 +183,10 @@ class TitanRecipe:
         return config
 
 
-def _scaling_kind(rope: Any) -> str:
-    """Return the name of a RoPE's scaling. That setting is a string in torchtitan 0.4, and a config in 0.5."""
-    return rope.scaling if isinstance(rope.scaling, str) else type(rope.scaling).__name__
+def _is_llama_scaling(scaling: Any) -> bool:
+    return type(scaling).__name__ == "Llama3ScalingConfig"
 
 
-def _llama_scaling(rope: Any) -> dict[str, Any]:
-    """Return Hugging Face's `rope_scaling` for a RoPE with Llama 3's scaling."""
-    if isinstance(rope.scaling, str):
-        values = rope
-        factor = rope.scaling_factor
-    else:
-        values = rope.scaling
-        factor = rope.scaling.factor
-    return {"rope_type": "llama3", "factor": factor} | {name: getattr(values, name) for name in SCALING_FIELDS}
+def _llama_scaling(scaling: Any) -> dict[str, Any]:
+    """Return Hugging Face's `rope_scaling` for Llama 3's scaling."""
+    return {"rope_type": "llama3"} | {name: getattr(scaling, name) for name in SCALING_FIELDS}

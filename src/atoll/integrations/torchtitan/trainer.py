@@ -16,10 +16,12 @@ from atoll.errors import ConfigError, DataError
 from atoll.integrations.torchtitan.batch import divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.first_load import load_first_checkpoint
-from atoll.integrations.torchtitan.releases import installed_release
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.plugin import TorchJob, random_weights, refuse, should_attach, wrap
 from atoll.plugin.trainers import highest
+
+UNTESTED_SETTINGS = ("dataloader.balancer", "checkpointer.model_param_checkpoint_type_map")
+"""Modes that Atoll refuses, because they are not tested with it."""
 
 
 def patch_trainer() -> None:
@@ -43,10 +45,9 @@ def _create_learner(create: Callable[[Any, Any], None], trainer: Any, config: An
 
 
 def _refuse_unsupported(config: Any) -> None:
-    release = installed_release()
-    if _read_setting(config, release.optimizer_graph_setting):
-        raise ConfigError(f"{release.optimizer_graph_setting}=True hides the weight decay from Atoll; set it to False")
-    refuse("torchtitan", {path: _read_setting(config, path) for path in release.untested_settings})
+    if config.optim.enable_accelerator_graph:
+        raise ConfigError("optim.enable_accelerator_graph=True hides the weight decay from Atoll; set it to False")
+    refuse("torchtitan", {path: _read_setting(config, path) for path in UNTESTED_SETTINGS})
 
 
 def _read_setting(config: Any, path: str) -> object:
