@@ -15,7 +15,7 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - id: list
         run: echo "names=$(python3 tests/groups.py | jq -Rc 'split(" ")')" >> "$GITHUB_OUTPUT"
 
@@ -29,8 +29,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: {python-version-file: .python-version, cache: pip, cache-dependency-path: constraints.txt}
       # The runner's image already has Chrome.
       - run: >-
@@ -38,6 +38,17 @@ jobs:
           iperf3 iproute2 nftables nginx-light openssh-server prometheus slurm-wlm tinyproxy-bin
       # Network namespaces and Slurm need root.
       - run: make dev && sudo --preserve-env env PATH="$PATH" make slow-${{ matrix.group }}
+
+  # Ray and Grain keep .python-version at 3.14, but `make test` needs neither.
+  newest-python:
+    name: make test on Python 3.15
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with: {python-version: "3.15", cache: pip, cache-dependency-path: constraints.txt}
+      - run: make test PYTHON=python3.15
 
   make:
     name: make ${{ matrix.target }}
@@ -48,10 +59,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: {python-version-file: .python-version, cache: pip, cache-dependency-path: constraints.txt}
       - run: make ${{ matrix.target }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with: {name: "failing-plans-${{ matrix.target }}", path: sim-failures, if-no-files-found: ignore}
