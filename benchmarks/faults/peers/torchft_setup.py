@@ -20,7 +20,7 @@ FRAGMENTS = 2
 
 
 def install() -> None:
-    """Install torchft and the pinned PyTorch, once. It has no wheel for Python 3.14, so micromamba brings 3.13."""
+    """Install torchft 0.2.0 and the pinned PyTorch, once. Its wheels end at Python 3.13, which micromamba brings."""
     if LIGHTHOUSE.exists():
         return
     subprocess.run(["micromamba", "create", "-qy", "-c", "conda-forge", "-p", PREFIX, "python=3.13", "pip"], check=True)

@@ -1,6 +1,6 @@
 """One site of the comparison. processes.py starts it with a `Site` as JSON.
 
-torchft's sites run on Python 3.13, and so cannot import Atoll.
+The sites of torchft 0.2.0 run on Python 3.13, and so cannot import Atoll.
 """
 
 from __future__ import annotations
