@@ -20,12 +20,17 @@ FRAGMENTS = 2
 
 
 def install() -> None:
-    """Install torchft and the pinned PyTorch, once. It has no wheel for Python 3.14, so micromamba brings 3.13."""
+    """Install torchft 0.2.0 and the pinned PyTorch, once. Its wheels end at Python 3.13, which micromamba brings."""
     if LIGHTHOUSE.exists():
         return
     subprocess.run(["micromamba", "create", "-qy", "-c", "conda-forge", "-p", PREFIX, "python=3.13", "pip"], check=True)
     packages = "torch", "numpy", "safetensors", "-r", Path(__file__).with_name("requirements.txt")
     subprocess.run([PYTHON, "-m", "pip", "install", "--quiet", "-c", ROOT / "constraints.txt", *packages], check=True)
+
+
+def version() -> str:
+    script = "from importlib.metadata import version; print(version('torchft'))"
+    return subprocess.check_output([PYTHON, "-c", script], text=True).strip()
 
 
 def manager_of(
