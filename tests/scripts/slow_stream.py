@@ -5,6 +5,7 @@ Rank 1 takes READ_S for each batch. Prints when its loop has received its first 
 
 import itertools
 import json
+import os
 import sys
 import time
 
@@ -30,12 +31,15 @@ class Numbers(IterableDataset):
 
 dist.init_process_group("gloo", f"file://{sys.argv[2]}/meet", rank=rank, world_size=2)
 model = torch.nn.Linear(2, 2)
-with atoll.join(model, torch.optim.SGD(model.parameters()), name=f"reads-{steps}") as learner:
-    for step, batch in enumerate(learner.batches(DataLoader(Numbers()))):
-        if step == 0:
-            first = {"number": int(batch), "read_s": read_at_s[int(batch)], "received_s": time.monotonic()}
-        model.bias.data += 0.01
-        learner.step(tokens=1)
-        if step + 1 == steps:
-            break
-print(json.dumps(first))
+learner = atoll.join(model, torch.optim.SGD(model.parameters()), name=f"reads-{steps}")
+for step, batch in enumerate(learner.batches(DataLoader(Numbers()))):
+    if step == 0:
+        print(json.dumps({"number": int(batch), "read_s": read_at_s[int(batch)], "received_s": time.monotonic()}))
+    if step == steps:
+        break
+    model.bias.data += 0.01
+    time.sleep(0.01)
+    learner.step(tokens=1)
+sys.stdout.flush()
+dist.barrier()
+os._exit(0)  # A planned end of its only site would end the run.

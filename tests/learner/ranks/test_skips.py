@@ -128,7 +128,7 @@ def test_site_that_starts_late__gives_no_rank_a_batch_while_another_skips(start,
         assert [rank.returncode for rank in ranks] == [0, 0], outputs
         return [json.loads(next(line for line in output.splitlines() if line.startswith("{"))) for output in outputs]
 
-    train(2 * SKIP_TOGETHER_BATCHES, read_s=0.0)
-    fast, slow = train(1, read_s=0.02)
+    train(3 * SKIP_TOGETHER_BATCHES, read_s=0.0)
+    fast, slow = train(0, read_s=0.02)
     assert fast["number"] > 2 * SKIP_TOGETHER_BATCHES, "the site has skipped too little"
     assert fast["received_s"] > slow["read_s"] - 1.0
