@@ -16,8 +16,10 @@ INTERFACE = {
     "maxtext.common.checkpointing:_handle_post_checkpoint_preemption": "checkpoint_manager step",
     "maxtext.common.metric_logger:MetricLogger._finalize_eval_metrics": "train_step",
     "maxtext.optimizers.optimizers:get_adamw_mask": "config",
-    "maxtext.input_pipeline.input_pipeline_interface:make_grain_train_iterator": "config global_mesh process_indices",
-    "maxtext.input_pipeline.grain_data_processing:_parse_arrayrecord_patterns": "data_file_pattern mixture_config_path",
+    "maxtext.input_pipeline.input_pipeline_interface:make_grain_train_iterator": (
+        "config global_mesh process_indices file_instructions"
+    ),
+    "maxtext.input_pipeline.arrayrecord_utils:parse_arrayrecord_patterns": "data_file_pattern mixture_config_path",
     "maxtext.input_pipeline.grain_data_processing:_get_pipeline_fn": "config",
     "maxtext.input_pipeline.multihost_dataloading:_form_global_array": "path array global_mesh",
 }

@@ -8,8 +8,8 @@ from typing import Any
 
 import grain.python as grain
 import jax
+from maxtext.input_pipeline import arrayrecord_utils, input_pipeline_utils, multihost_dataloading
 from maxtext.input_pipeline import grain_data_processing as loading
-from maxtext.input_pipeline import input_pipeline_utils, multihost_dataloading
 from maxtext.input_pipeline.synthetic_data_processing import PlaceHolderDataIterator
 
 from atoll.learner.api import running_learners
@@ -25,7 +25,7 @@ def _checksum(row: Any) -> int:
 
 def _record_sources(config: Any) -> Iterator[FileSource]:
     """Yield the sources of a mix of ArrayRecord files. As in MaxText, each is shuffled as a whole."""
-    _, patterns, weights = loading._parse_arrayrecord_patterns(
+    _, patterns, weights = arrayrecord_utils.parse_arrayrecord_patterns(
         config.grain_train_files, config.grain_train_mixture_config_path
     )
     weights = weights or [1.0]
@@ -79,12 +79,13 @@ class SharedBatches(PlaceHolderDataIterator):  # type: ignore[misc]
     """The `Files` of one process, and its iterator.
 
     The base class keeps MaxText from saving the iterator in checkpoints, because the run stores the position.
+    `file_instructions`, the record counts that MaxText passes on several hosts, are unused: Grain reads them itself.
     """
 
     workers = 1
     prefetched = 0
 
-    def __init__(self, config: Any, mesh: Any, process_indices: list[int]) -> None:
+    def __init__(self, config: Any, mesh: Any, process_indices: list[int], file_instructions: Any = None) -> None:
         self._config = config
         self._mesh = mesh
         self.rank = process_indices.index(jax.process_index())

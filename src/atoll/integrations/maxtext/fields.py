@@ -16,7 +16,7 @@ UNTESTED = """
     parameter_memory_host_offload optimizer_memory_host_offload enable_emergency_checkpoint enable_rampup_batch_size
     enable_multi_tier_checkpointing skip_step_on_spikes trainable_parameters_mask compiled_trainstep_file use_sft
     use_dpo use_multimodal load_full_state_path grain_use_elastic_iterator retry_dropless_first_steps
-    use_tunix_gradient_accumulation
+    use_tunix_gradient_accumulation selective_host_offload
 """
 """Modes that Atoll refuses, because they are not tested with it."""
 _OTHERS = """
