@@ -53,7 +53,7 @@ check: dev
 
 # The folder is emptied first, because pip would leave the packages of an earlier list in it.
 $(VENV)/.titan: $(VENV)/.dev tests/scripts/titan/requirements.txt
-	$(PIP) datasets tensorboard cloudpickle einops httpx pillow
+	$(PIP) datasets tensorboard cloudpickle einops pillow requests
 	rm -rf $(VENV)/titan
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
