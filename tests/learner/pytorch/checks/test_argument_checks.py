@@ -148,7 +148,7 @@ def test_model__that_is_none_or_not_ready() -> None:
         (nn.ParameterList([XlaParameter(torch.ones(2))]), "only with JAX"),
         (integers, "complex64"),
         (empty, "no values"),
-        (torch.jit.trace(nn.Linear(2, 2), torch.ones(1, 2)), "TorchScript"),
+        (torch.jit.ScriptModule(), "TorchScript"),
         (made_in_inference_mode(), "'weight' was made inside torch.inference_mode"),
     ):
         with pytest.raises(ConfigError, match=words) as error:
