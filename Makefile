@@ -1,4 +1,4 @@
-# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | fake-gpu | newest-PROGRAM | wheel | lint | docs | bench | audit RUN=DIR
+# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | fake-gpu | newest-PROGRAM | wheel | lint | docs | bench | gpu | gpu-tiny | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.11.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python$(shell cat .python-version)
 VENV ?= .venv
@@ -9,7 +9,7 @@ RUN ?= runs/demo
 SLOW := $(addprefix slow-,$(shell $(PYTHON) tests/groups.py))
 NEWEST := $(addprefix newest-,torchtitan megatron-core maxtext)
 
-.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch fake-gpu $(NEWEST) wheel lint docs bench audit clean
+.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch fake-gpu $(NEWEST) wheel lint docs bench gpu gpu-tiny audit clean
 
 # Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -149,6 +149,21 @@ docs: dev
 # Writes docs/reference/speed.md. It needs an idle machine, and micromamba for torchft and a local bucket.
 bench: $(VENV)/.titan
 	$(BIN)/python -m benchmarks.table
+
+# Writes docs/reference/gpu.md. PARTS chooses some of its parts. Only the installation needs the network.
+gpu: $(VENV)/.torchft $(VENV)/.jax-cuda
+	$(BIN)/python -m benchmarks.gpu $(PARTS)
+
+gpu-tiny: $(VENV)/.torchft
+	$(BIN)/python -m benchmarks.gpu --tiny $(PARTS)
+
+$(VENV)/.torchft: $(VENV)/.dev
+	$(BIN)/python -c "from benchmarks.faults.peers.torchft_setup import install; install()"
+	touch $@
+
+$(VENV)/.jax-cuda: $(VENV)/.dev
+	$(PIP) "jax[cuda13]"
+	touch $@
 
 audit: install
 	$(BIN)/python -m tools.audit $(RUN)

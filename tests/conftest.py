@@ -134,3 +134,8 @@ def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning the imported libraries, and simulated worlds, again and again."""
     gc.freeze()
     gc.set_threshold(50_000)
+
+
+def pytest_unconfigure() -> None:
+    """Let Triton's objects be collected, or it reports them as leaks at exit."""
+    gc.unfreeze()
