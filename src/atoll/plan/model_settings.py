@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from atoll.plan.stored_settings import with_present_names
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 SEPARATOR = " ;; "
@@ -102,4 +103,4 @@ def parse_settings(line: str) -> dict[str, str]:
     for assignment in assignments:
         name, _, value = assignment.partition("=")
         settings[name] = value
-    return settings
+    return with_present_names(settings)
