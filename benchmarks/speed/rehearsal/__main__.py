@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
 
+from atoll.protocol.config import downloads_max_of
 from atoll.tensors.bits import PLAIN
 from benchmarks.common import circumstances, print_table, write
 from benchmarks.conditions import delay_cells
@@ -70,7 +71,10 @@ def site_rows() -> Iterator[dict[str, object]]:
     """Yield what each job costs within its site."""
     for name, split in product(SITE_MODELS, SPLITS):
         layout, _ = default_layout(name)
-        site = Site(holdings_of(MODELS[name], split, RANKS), replace(CONFIG, fragments=len(layout.fragments)))
+        config = replace(
+            CONFIG, fragments=len(layout.fragments), downloads_max=downloads_max_of(layout, CONFIG.interval)
+        )
+        site = Site(holdings_of(MODELS[name], split, RANKS), config)
         first, *others = site.copies_sent()
         yield {
             "Job": f"{name}, {split}, {RANKS} ranks",

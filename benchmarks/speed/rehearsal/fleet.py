@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from statistics import fmean
 
-from atoll.protocol.config import INTERVAL, STRETCH_MAX
+from atoll.protocol.config import INTERVAL, STRETCH_MAX, downloads_max_of
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.memory_budget import memory_for_contributions, needed_memory_bytes
@@ -55,6 +55,7 @@ class Fleet(World):
             layout=layout,
             fragments=len(layout.fragments),
             stretch_max=STRETCH_MAX,
+            downloads_max=downloads_max_of(layout, INTERVAL),
             bits=job.bits,  # The rates stand for CPU time, and so hold only for these bits.
             memory=memory_bytes // max(layout.payload_sizes("bf16")),
             shards=self.load.shards,

@@ -49,8 +49,10 @@ CHECKPOINT_MINUTES_MAX = 1440
 OUTER_LR_MAX = 100.0
 """Limit far above useful values (about 1). It catches a typing error that would spoil the model at the first merge."""
 INBOXES = 4
+INBOXES_MIN = 2
+"""One update can arrive while another is applied."""
 INBOXES_BYTES = 128 * 2**20
-"""If fragments are small, a learner gets more than INBOXES inboxes, up to this total size."""
+"""If fragments are small, a learner gets more inboxes than it needs, up to this total size."""
 COMPARABLE_INTERVALS = 4
 """The norms of contributions are compared only if they span at most this many intervals."""
 SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
@@ -272,7 +274,7 @@ class RunConfig(Method):
     saves_traffic: int = 0
     """Switch (0 or 1) to exchange at most 4 bits per parameter with remote sites, however fast their links are."""
     downloads_max: int = INBOXES
-    """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
+    """Updates that a learner may download or hold at once. The syncer chooses it by the fragments."""
     band_rows: int = BAND_ROWS[-1]
     """Most rows of a matrix that are orthogonalized together (method/bands.py). A slow syncer chooses fewer."""
     update_ratio_gate: int = 1
@@ -547,11 +549,17 @@ def next_slot(fragment: int, after: int, fragments: int) -> int:
     return after + 1 + (fragment - after - 1) % fragments
 
 
-def downloads_max_of(layout: Layout) -> int:
-    """Return the default of `downloads_max`. On a long path, several small updates cross within one round trip."""
-    inbox_bytes = max(layout.payload_sizes("fp32"))
-    affordable = min(len(layout.fragments), INBOXES_BYTES // inbox_bytes)
-    return max(INBOXES, affordable)
+def downloads_max_of(layout: Layout, interval: int) -> int:
+    """Return the default of `downloads_max`.
+
+    With one fragment per step, a learner needs INBOXES. Fewer fragments need fewer, which are larger. Small inboxes
+    cost little, and on a long path, several of their updates cross within one round trip.
+    """
+    fragments = len(layout.fragments)
+    needed = max(INBOXES_MIN, ceil(INBOXES * fragments / interval))
+    useful = max(INBOXES, fragments)
+    affordable = INBOXES_BYTES // max(layout.payload_sizes("fp32"))
+    return max(needed, min(useful, affordable))
 
 
 def with_changes(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:

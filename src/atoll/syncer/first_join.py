@@ -87,7 +87,7 @@ def decide_run(settings: Settings, hello: Hello, *, machines: int = 1, has_init:
         config = replace(config, fragments=fragments)
     layout = make_layout(tensors, config.fragments, hello.extra)
     if "downloads_max" not in settings:
-        config = replace(config, downloads_max=downloads_max_of(layout))
+        config = replace(config, downloads_max=downloads_max_of(layout, config.interval))
     return NewRun(config, plan, layout)
 
 

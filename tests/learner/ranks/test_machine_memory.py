@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from atoll.learner.ranks.blocks import Share, payload_sizes
 from atoll.learner.ranks.machine_memory import bytes_by_machine
 from atoll.learner.ranks.regions import Block, Region
 from atoll.learner.ranks.routes import routes_of
-from atoll.protocol.config import INTERVAL, RunConfig
+from atoll.protocol.config import INTERVAL, RunConfig, downloads_max_of
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 
 WIDTH = 4096
@@ -58,3 +60,18 @@ def test_sizes__are_those_of_the_ranks_own_layout(payload: str) -> None:
     own = Share(layout, blocks).own
     sizes = payload_sizes(layout, blocks, payload)
     assert tuple(map(tuple, sizes)) == (own.payload_sizes(payload), own.payload_sizes("fp32"))
+
+
+@pytest.mark.parametrize("fragments", [8, 12, 24])
+def test_eight_replicas__need_at_most_ten_bytes_per_parameter__also_with_few_fragments(fragments: int) -> None:
+    layout = make_layout(SPECS, fragments)
+    settings = replace(SETTINGS, fragments=fragments, downloads_max=downloads_max_of(layout, INTERVAL))
+    blocks = [blocks_of(rank, shards=1) for rank in range(8)]
+    machines = ["one"] * 8
+    totals = bytes_by_machine(layout, settings, routes_of(blocks, machines), blocks, machines)
+    assert totals["one"] / layout.size <= 10
+
+
+@pytest.mark.parametrize(("fragments", "interval", "inboxes"), [(24, 24, 4), (6, 6, 4), (12, 24, 2), (4, 24, 2)])
+def test_large_inboxes__are_fewer_if_updates_come_less_often(fragments: int, interval: int, inboxes: int) -> None:
+    assert downloads_max_of(make_layout(SPECS, fragments), interval) == inboxes

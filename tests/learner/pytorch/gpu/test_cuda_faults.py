@@ -115,6 +115,7 @@ def default_process_group() -> None:
     """gloo stands in for NCCL: torch registers it for the accelerator only."""
     with (
         mock.patch("torch._C._get_accelerator", return_value=torch.device("cuda")),
+        mock.patch("torch.accelerator.current_accelerator", return_value=torch.device("cuda")),
         mock.patch.dict(dist.Backend.default_device_backend_map, cuda="gloo"),
     ):
         dist.init_process_group(store=dist.HashStore(), rank=0, world_size=1)
