@@ -8,9 +8,9 @@ Each row is measured beside its peer or its limit, so the ratios hold up better 
 
 import argparse
 import itertools
-import os
 import time
 
+from atoll.common.host.cores import job_cores
 from benchmarks.common import ROOT, circumstances, print_table
 from benchmarks.table import exports, old_run, steps, syncer
 from benchmarks.table.page import with_tables
@@ -30,7 +30,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("groups", nargs="*", choices=groups)
     names = parser.parse_args().groups
-    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: steps.COPIES])  # Spare cores would hide Atoll's work.
+    if job_cores() > steps.COPIES:  # An affinity would not do, because the agents widen theirs.
+        parser.error("spare cores would hide Atoll's work; start this with `systemd-run --scope -p AllowedCPUs=0,1`")
     if names:
         print_table(row.cells() for name in names for row in groups[name]())
         return
