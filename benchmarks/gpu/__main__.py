@@ -12,6 +12,7 @@ import os
 import shutil
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ import torch
 from atoll.cli.main import run_command
 from atoll.common.files.atomic_files import write_atomic
 from atoll.common.stdio import interrupted_by_signals
-from atoll.errors import AtollError, ConfigError
+from atoll.errors import ConfigError
 from atoll.launcher.comparison.machine import describe_machine
 from atoll.launcher.environment import gpus_of
 from benchmarks.common import OUT, ROOT, circumstances, print_table
@@ -70,8 +71,9 @@ def run_part(name: str, page: Path, out: Path, *, is_tiny: bool) -> bool:
 
     try:
         print_table(saved_rows())
-    except AtollError as error:
-        print(f"{name}: {FAILED}: {error}", file=sys.stderr)
+    except Exception as error:  # Time on a GPU is scarce, so the other parts must still run.
+        (folder / "error.log").write_text(traceback.format_exc())
+        print(f"{name}: {FAILED}: {error!s}; see {folder / 'error.log'}", file=sys.stderr)
         return False
     save(is_complete=True)
     return not any(FAILED in str(cell) for row in rows for cell in row.values())

@@ -26,14 +26,20 @@ from benchmarks.table.rows import number
 from benchmarks.table.steps import interval_note, lighthouse_for
 from tests.support.launched_runs import pid_of
 
-PAIRS = {"160M": 4, "1.1B": 2}
-"""The pairs of windows that each size gets."""
-TINY_PAIRS = {"tiny": 1}
-BARE_STEPS = 8
-"""Bare steps are all equal, whereas a window of the others must cover their whole interval."""
 SYNCER_SITES = 2
-SETTLING_STEPS = 3 * INTERVAL
+SETTLING_ROUNDS = 3
 """A run begins with narrow bands, and widens them after two rounds."""
+SETTLING_S_MAX = 120
+
+
+class Windows(NamedTuple):
+    pairs: int
+    bare_steps: int
+    """Bare steps are all equal, so fewer than an interval will do if they are long."""
+
+
+WINDOWS = {"160M": Windows(4, INTERVAL), "1.1B": Windows(2, 8)}
+TINY_WINDOWS = {"tiny": Windows(1, INTERVAL)}
 
 
 class StepCost(NamedTuple):
@@ -68,16 +74,19 @@ def far_sites(size: str, sites: int) -> Command:
 
 def time_steps(folder: Path, is_tiny: bool) -> Iterator[Cells]:
     """Time one site, because sites that share a GPU would hide each other's waits."""
-    for size, pairs in (TINY_PAIRS if is_tiny else PAIRS).items():
+    sizes = TINY_WINDOWS if is_tiny else WINDOWS
+    for size, windows in sizes.items():
         with Program(1) as bare, Program(1) as joined:
             start_together({bare: [loop(size, 1)], joined: [far_sites(size, 1)]})
-            cost = compare_steps(joined, bare, pairs, site=processes_of(joined, "l1"))
+            cost = compare_steps(joined, bare, windows, site=processes_of(joined, "l1"))
             keep_logs(joined, folder / size)
-            yield cost.cells(size, "Atoll" + interval_note(joined.folder / "run"))
-        yield torchft_cells(size, pairs)
+            cells = cost.cells(size, "Atoll" + interval_note(joined.folder / "run"))
+        yield cells
+    for size, windows in sizes.items():
+        yield torchft_cells(size, windows)
 
 
-def torchft_cells(size: str, pairs: int) -> Cells:
+def torchft_cells(size: str, windows: Windows) -> Cells:
     """Time torchft beside a bare loop on its own Python."""
     if not torchft_setup.LIGHTHOUSE.exists():
         raise RunError("torchft is not installed; run `make gpu` once with a network")
@@ -85,7 +94,7 @@ def torchft_cells(size: str, pairs: int) -> Cells:
     lighthouse, environ = lighthouse_for(replicas=1)
     with Program(1) as bare, Program(1, environ) as diloco:
         start_together({bare: [command], diloco: [lighthouse, command]})
-        cost = compare_steps(diloco, bare, pairs, site=diloco.processes[-1])
+        cost = compare_steps(diloco, bare, windows, site=diloco.processes[-1])
     return cost.cells(size, f"torchft {torchft_setup.version()}")
 
 
@@ -96,14 +105,14 @@ def start_together(commands: Mapping[Program, Sequence[Command]]) -> None:
         start.result()
 
 
-def compare_steps(program: Program, bare: Program, pairs: int, site: psutil.Process) -> StepCost:
+def compare_steps(program: Program, bare: Program, windows: Windows, site: psutil.Process) -> StepCost:
     """Let both take turns on the GPU, after a first interval that allocates all buffers."""
     bare.window(2)
     program.window(INTERVAL)
     bare_s = []
     ratios = []
-    for _ in range(pairs):
-        bare_s.append(bare.window(BARE_STEPS))
+    for _ in range(windows.pairs):
+        bare_s.append(bare.window(windows.bare_steps))
         ratios.append(program.window(INTERVAL) / bare_s[-1])
     gpu_bytes = gpu_peak_bytes(program) - gpu_peak_bytes(bare)
     host_bytes = memory_bytes(site) - memory_bytes(bare.processes[0])
@@ -112,31 +121,44 @@ def compare_steps(program: Program, bare: Program, pairs: int, site: psutil.Proc
 
 def watch_syncer(folder: Path, is_tiny: bool) -> Iterator[Cells]:
     """Let two sites train without a pause, and describe the round after the syncer has adapted to them."""
-    for size in TINY_PAIRS if is_tiny else PAIRS:
+    for size in TINY_WINDOWS if is_tiny else WINDOWS:
         with Program(SYNCER_SITES) as joined:
             joined.start(far_sites(size, SYNCER_SITES))
-            joined.window(SETTLING_STEPS)
+            settle(joined)
             cells = watch_round(joined, size)
             keep_logs(joined, folder / size)
         yield cells
 
 
+def settle(joined: Program) -> None:
+    """Train until the syncer has merged some rounds, or is too slow for that."""
+    run = joined.folder / "run"
+    merges = SETTLING_ROUNDS * fold_run(run).config.fragments
+    until_s = time.monotonic() + SETTLING_S_MAX
+    while len(merges_of(run)) < merges and time.monotonic() < until_s:
+        joined.window(INTERVAL // 2)
+
+
+def interval_of(run: Path) -> int:
+    """Return the steps of the newest round."""
+    quorums = [line for line in records_of(run) if isinstance(line, QuorumLine)]
+    return quorums[-1].stretch * fold_run(run).config.interval
+
+
 def watch_round(joined: Program, size: str) -> Cells:
     run = joined.folder / "run"
     syncer = processes_of(joined, "syncer")
-    earlier_records = len(records_of(run))
     before_cpu_s = cpu_s(syncer)
     began_s = time.monotonic()
-    step_s = joined.window(INTERVAL)
+    step_s = joined.window(min(interval_of(run), 2 * INTERVAL))
     busy_cores = (cpu_s(syncer) - before_cpu_s) / (time.monotonic() - began_s)
     records = records_of(run)
-    stretch = max((line.stretch for line in records[earlier_records:] if isinstance(line, QuorumLine)), default=1)
     delays = {line.session: line.delay.steps for line in records if isinstance(line, ReportLine) and line.delay}
     band_rows = [line.band_rows for line in merges_of(run)]
     return {
         "Model": size,
         "Step": f"{number(1e3 * step_s)} ms",
-        "Interval": stretch * fold_run(run).config.interval,
+        "Interval": interval_of(run),
         "Rows per band": describe_bands(band_rows[-1], SIZES[size].config.width) if band_rows else "no merge",
         "Delay": f"{statistics.fmean(delays.values()):.1f} steps" if delays else "not measured",
         "Busy cores": f"{busy_cores:.1f}",

@@ -14,7 +14,7 @@ import torch
 from atoll.common.host.cores import usable_cores
 from atoll.common.python_process import atoll_command
 from atoll.doctor.trial_runs import checked_run
-from atoll.errors import RunError
+from atoll.errors import AtollError, RunError
 from benchmarks.common import ROOT
 from benchmarks.gpu.page import FAILED
 from benchmarks.speed.processes import merges_of
@@ -74,7 +74,7 @@ def check_all(folder: Path, is_tiny: bool) -> Iterator[Cells]:
 def row_of(title: str, check: Callable[[], str]) -> Cells:
     try:
         result = check()
-    except RunError as error:
+    except (AtollError, OSError) as error:
         result = f"{FAILED}: {error}"
     return {"Check": title, "Result": result}
 

@@ -42,7 +42,7 @@ def test_a_part__replaces_only_its_own_table__and_names_its_origin(name: str) ->
         assert rows_below(after, other.heading) == rows_below(before, other.heading)
 
 
-@pytest.mark.parametrize("ending", [KeyboardInterrupt, RunError])
+@pytest.mark.parametrize("ending", [KeyboardInterrupt, RunError, TimeoutError])
 def test_a_part_that_is_cut_off__keeps_its_rows(tmp_path: Path, monkeypatch, ending: type[BaseException]) -> None:
     def measure(folder, is_tiny):
         yield {"Check": "first", "Result": "passed"}

@@ -317,5 +317,5 @@ def _log_joined(connection: Connection, backend: ModelBackend, progress: float) 
     memory = format_quantity(connection.host_bytes, "size")
     joined = f"joined run {settings.run_id} as {connection.setup.name!r}, at {progress:.0%}"
     lr_scale = connection.welcome.progress.lr_scale
-    inform(f"{joined}; {backend.describe()}, up to {memory} of extra host memory on this machine")
+    inform(f"{joined}; {backend.describe()}, {memory} of extra host memory on this machine")
     inform(f"the plan is {describe_plan(connection.welcome.plan, lr_scale)}")

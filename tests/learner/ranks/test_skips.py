@@ -86,6 +86,24 @@ def test_fast_ranks__wait_for_the_slow_one__and_show_activity(site, reports, mon
     assert skips.ActivityReporter().report.called
 
 
+def test_late_rank__begins_its_skip_beside_the_others__and_is_awaited() -> None:
+    site_skips = SiteSkips()
+    assert site_skips.record(Skipping(0, has_ended=False, is_opening=False)) == ()
+    assert site_skips.record(Skipping(1, has_ended=False, is_opening=True)) == ()
+    assert site_skips.record(Skipping(1, has_ended=True, is_opening=True)) == (1,)
+    assert site_skips.record(Skipping(1, has_ended=False, is_opening=False)) == ()
+    assert site_skips.record(Skipping(0, has_ended=True, is_opening=False)) == ()
+    assert site_skips.record(Skipping(1, has_ended=True, is_opening=False)) == (0, 1)
+
+
+def test_ranks_that_open_a_stream_together__begin_their_skips_together() -> None:
+    site_skips = SiteSkips()
+    for rank in (0, 1):
+        site_skips.record(Skipping(rank, has_ended=False, is_opening=True))
+    assert site_skips.record(Skipping(0, has_ended=True, is_opening=True)) == ()
+    assert site_skips.record(Skipping(1, has_ended=True, is_opening=True)) == (0, 1)
+
+
 @pytest.mark.parametrize("rank", [0, 1])
 def test_rank_without_a_loader__is_not_awaited(site, rank: int) -> None:
     site.skip(rank).result(WAIT_S)

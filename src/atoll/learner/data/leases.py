@@ -116,7 +116,7 @@ class Leases(Protocol):
     def agree(self, number: int) -> int:
         """Return the number that rank 0 has passed."""
 
-    def skipping(self) -> AbstractContextManager[None]:
+    def skipping(self, *, is_opening: bool = False) -> AbstractContextManager[None]:
         """Return a block for reading many batches at once. At its end, a rank waits for those that are in theirs."""
 
     def report_batch(self, passes: float, draw: Draw | None = None, *, is_uneven: bool = False) -> None:

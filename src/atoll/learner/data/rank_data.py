@@ -42,7 +42,7 @@ class RankData:
         self.lock = threading.RLock()
         """Guards the leases, because other threads serve waiting readers."""
         self.steps = 0
-        self.skip_together: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.skip_together: Callable[..., AbstractContextManager[None]] = lambda is_opening: nullcontext()
         """Implements `skipping` over the links between the ranks, if there are any."""
         self._keys = itertools.count()
         """Yields the number that identifies each newly opened source."""
@@ -146,8 +146,8 @@ class RankData:
     def agree(self, number: int) -> int:
         return number
 
-    def skipping(self) -> AbstractContextManager[None]:
-        return self.skip_together()
+    def skipping(self, *, is_opening: bool = False) -> AbstractContextManager[None]:
+        return self.skip_together(is_opening=is_opening)
 
     def report_batch(self, passes: float, draw: Draw | None = None, *, is_uneven: bool = False) -> None:
         self.usage.loader_passes = (self.usage.loader_passes or 0.0) + passes

@@ -120,10 +120,12 @@ class Skipping(RankMessage, frozen=True):
 
     rank: int
     has_ended: bool
+    is_opening: bool
+    """Whether it reads the first batches, which a skip may follow."""
 
 
 class SkipsEnded(RankMessage, frozen=True):
-    """No rank is skipping anymore, so these may go on."""
+    """The ranks for which these have waited are done, so they may go on."""
 
     ranks: tuple[int, ...]
 

@@ -24,7 +24,7 @@ class RankExecutor(ActionExecutor):
     """Carries out orders on this rank's blocks, and samples its replicated blocks at each capture.
 
     Orders come from two threads: most at step boundaries, and updates at any time. Their `Turn` gives all ranks the
-    same sequence. Once an update is ready, it no longer uses the agent's memory, so rank 0 need not wait for its end.
+    same sequence. Once an update is ready, it no longer uses the agent's inbox, so rank 0 need not wait for its end.
 
     Args:
         local: This rank's part of the model.

@@ -99,10 +99,10 @@ def test_random_state__is_unchanged() -> None:
 
 
 class OwnProcessRows(Dataset):
-    """With `is_on_gpu`, it fails in a forked child, as CUDA does."""
+    """Raises any given error in a forked child."""
 
-    def __init__(self, *, is_on_gpu: bool) -> None:
-        self.is_on_gpu = is_on_gpu
+    def __init__(self, error: str | None) -> None:
+        self.error = error
         self.pid = os.getpid()
         self.reads = 0
 
@@ -110,14 +110,20 @@ class OwnProcessRows(Dataset):
         return 100
 
     def __getitem__(self, index: int) -> np.ndarray:
-        if self.is_on_gpu and os.getpid() != self.pid:
-            raise RuntimeError("CUDA cannot be initialized again")
+        if self.error and os.getpid() != self.pid:
+            raise RuntimeError(self.error)
         self.reads += 1
         return values(index)
 
 
-@pytest.mark.parametrize("is_on_gpu", [False, True])
-def test_rows__are_read_in_this_process__only_if_a_fork_cannot(is_on_gpu: bool) -> None:
-    rows = OwnProcessRows(is_on_gpu=is_on_gpu)
+@pytest.mark.parametrize("error", [None, "Cannot re-initialize CUDA in forked subprocess"])
+def test_rows__are_read_in_this_process__only_if_they_are_on_a_gpu(error: str | None) -> None:
+    rows = OwnProcessRows(error)
     assert forked_fingerprint(rows) == fingerprint(values) != ()
-    assert bool(rows.reads) == is_on_gpu
+    assert bool(rows.reads) == bool(error)
+
+
+def test_rows_that_fail_for_another_reason__open_no_file_in_this_process() -> None:
+    rows = OwnProcessRows("the file is locked")
+    assert forked_fingerprint(rows) == ()
+    assert rows.reads == 0

@@ -45,26 +45,28 @@ class Field(NamedTuple):
 
 def data_fingerprint(loader: Any) -> Fingerprint:
     """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
-    return _rows_fingerprint(_read_rows(loader.dataset, worker_options(loader)))
+    try:
+        reads = _read_rows(loader.dataset, worker_options(loader))
+    except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
+        return ()
+    return _rows_fingerprint(reads)
 
 
 def forked_fingerprint(dataset: Any) -> Fingerprint:
-    """Return the fingerprint of a data set whose loader is unknown. Its workers must not inherit open files.
-
-    A forked child cannot read rows that are on a GPU. So if it fails, this process reads them.
-    """
-    reads = _read_rows(dataset, {"num_workers": 1, "multiprocessing_context": "fork", "timeout": FORKED_READ_S})
-    return _rows_fingerprint(reads or _read_rows(dataset, {}))
+    """Return the fingerprint of a data set whose loader is unknown. Its workers must not inherit open files."""
+    try:
+        reads = _read_rows(dataset, {"num_workers": 1, "multiprocessing_context": "fork", "timeout": FORKED_READ_S})
+    except Exception as error:
+        # A forked child cannot use CUDA, so rows on a GPU have no workers, and this process may read them.
+        return data_fingerprint(DataLoader(dataset)) if "CUDA" in str(error) else ()
+    return _rows_fingerprint(reads)
 
 
 def _read_rows(dataset: Any, options: dict[str, Any]) -> list[dict[str, Field]]:
-    """Read some rows, and then all of them again, with these options of a DataLoader. Returns none if that fails."""
+    """Read some rows, and then all of them again, with these options of a DataLoader."""
     indices = fingerprint_rows(len(dataset))
-    try:
-        with global_seed(0):
-            return list(DataLoader(dataset, None, sampler=indices + indices, collate_fn=_fields, **options))
-    except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
-        return []
+    with global_seed(0):
+        return list(DataLoader(dataset, None, sampler=indices + indices, collate_fn=_fields, **options))
 
 
 def _rows_fingerprint(reads: list[dict[str, Field]]) -> Fingerprint:

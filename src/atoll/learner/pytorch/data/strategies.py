@@ -148,7 +148,7 @@ class Streams:
         stream = RepeatedStream(loader, seed % EPOCH_SEEDS, by_epoch=request.by_epoch)
         stream.generators = partial(OwnGenerators, rank_seeds_of(leases))
         drawn_rows = leases.reading.drawn_rows
-        with leases.skipping():  # A skip may follow, which all ranks must begin together to wait for each other.
+        with leases.skipping(is_opening=True):
             peek(stream, 1)
             if leases.reading.has_files or leases.reading.drawn_rows != drawn_rows:
                 stream.generators = None  # The stream calls `atoll.files` or `atoll.Sampler`, which divide it.
