@@ -151,13 +151,15 @@ bench: $(VENV)/.titan
 	$(BIN)/python -m benchmarks.table
 
 # Writes docs/reference/gpu.md. PARTS chooses some of its parts. Only the installation needs the network.
-gpu: $(VENV)/.torchft $(VENV)/.jax-cuda
+# JAX's plugin for CUDA crashes without NVIDIA's driver, so only a machine with one gets it.
+gpu: dev $(if $(wildcard /dev/nvidiactl /dev/dxg),$(VENV)/.torchft $(VENV)/.jax-cuda)
 	$(BIN)/python -m benchmarks.gpu $(PARTS)
 
 gpu-tiny: $(VENV)/.torchft
 	$(BIN)/python -m benchmarks.gpu --tiny $(PARTS)
 
 $(VENV)/.torchft: $(VENV)/.dev
+	@echo "Installing torchft with its own Python and PyTorch, which takes 6 GB."
 	$(BIN)/python -c "from benchmarks.faults.peers.torchft_setup import install; install()"
 	touch $@
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.gpu               # all parts, on an idle machine; `make gpu` installs for it
     python -m benchmarks.gpu works steps   # only these parts
-    python -m benchmarks.gpu --tiny        # a rehearsal that needs no GPU, and writes its page into --out
+    python -m benchmarks.gpu --tiny        # a dry run that needs no GPU, and writes its page into --out
 
 No part needs the network. The page is saved after every row, so a part that is cut off keeps its results.
 """
@@ -28,7 +28,7 @@ from atoll.launcher.comparison.machine import describe_machine
 from atoll.launcher.environment import gpus_of
 from benchmarks.common import OUT, ROOT, circumstances, print_table
 from benchmarks.gpu import costs, losses, works
-from benchmarks.gpu.page import FAILED, with_results
+from benchmarks.gpu.page import FAILED, dry_run_page, with_results
 from benchmarks.table.page import Cells
 
 PAGE = ROOT / "docs/reference/gpu.md"
@@ -89,14 +89,15 @@ def main(words: Sequence[str]) -> int:
     if unknown := [name for name in options.parts if name not in PARTS]:
         raise ConfigError(f"part {unknown[0]!r} is unknown; use any of {', '.join(PARTS)}")
     if not options.tiny and not torch.cuda.is_available():
-        raise ConfigError("PyTorch finds no usable GPU; check the driver, or rehearse on the CPU with `make gpu-tiny`")
+        raise ConfigError("PyTorch finds no usable GPU; check the driver, or do a dry run with `make gpu-tiny`")
     out = options.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
     page = out / PAGE.name if options.tiny else PAGE
-    if options.tiny:
-        page.write_text(PAGE.read_text())
+    if options.tiny and not page.exists():
+        page.write_text(dry_run_page(part.heading for part in PARTS.values()))
+    print(f"The results go to {page}, and the logs to {out}. A part that you repeat starts from its beginning.")
     failed = [name for name in options.parts or PARTS if not run_part(name, page, out, is_tiny=options.tiny)]
-    print(f"\nThe results are in {page}, and the logs in {out}.")
+    print(f"\nWrote {page}.")
     if failed:
         print(f"These parts have failed: {', '.join(failed)}.")
     return 1 if failed else 0

@@ -66,6 +66,16 @@ def test_a_failed_check__is_on_the_page__and_in_the_exit_status(tmp_path: Path, 
     assert rows_below((tmp_path / "gpu.md").read_text(), "Does it work?") == [["a check", "FAILED: the reason"]]
 
 
+def test_a_dry_run_of_one_part__keeps_the_others(tmp_path: Path, monkeypatch) -> None:
+    for name in ("works", "muon"):
+        part = trial.PARTS[name]._replace(measure=lambda folder, is_tiny: iter([{"Part": folder.name}]))
+        monkeypatch.setitem(trial.PARTS, name, part)
+        assert trial.main([name, "--tiny", "--out", str(tmp_path)]) == 0
+    page = (tmp_path / "gpu.md").read_text()
+    assert page.startswith("# A dry run")
+    assert [rows_below(page, heading) for heading in ("Does it work?", "Muon")] == [[["works"]], [["muon"]]]
+
+
 def test_without_a_gpu__one_line_says_so(monkeypatch, capsys) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert trial.run_command(trial.main, ["steps"]) == 2
