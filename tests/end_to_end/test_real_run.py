@@ -19,8 +19,9 @@ from safetensors.numpy import load_file
 
 import atoll
 from atoll.errors import ConfigError, FinishedError, JoinError, RunError
+from atoll.learner.exchange.host_memory import check_single_process
 from atoll.learner.exchange.step_timers import Timers
-from atoll.learner.process.connection import connect
+from atoll.learner.process.connection import connect, no_other_ranks
 from atoll.learner.pytorch.checks.arguments import check_optimizers
 from atoll.learner.pytorch.names import specs_of
 from atoll.protocol.site_link.agent_pipe import Setup
@@ -164,7 +165,7 @@ def test_refusals(start, tmp_path, monkeypatch) -> None:
     tensors = specs_of(model)
     stranger = Setup(address, "", "old", fingerprint(tensors), tensors, protocol=99)
     with pytest.raises(JoinError, match="protocol 99"):
-        connect(stranger, time.monotonic() + 30.0, Timers())
+        connect(stranger, time.monotonic() + 30.0, Timers(), check_single_process, no_other_ranks)
     with pytest.raises(JoinError, match="asks for run 'other'"):
         atoll.join(
             model, optimizer, address=address, name="a", timeout_s=30.0, options=atoll.JoinOptions(run_id="other")
