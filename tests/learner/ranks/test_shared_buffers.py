@@ -226,11 +226,12 @@ def test_replica_that_is_gone__is_named(links, victim: int, survivor: int) -> No
         replica.fragments.begin(update(0)).finish()
 
 
-def test_primary_whose_fetch_fails__lets_no_secondary_wait(links, monkeypatch) -> None:
-    monkeypatch.setattr(RandomUpdates, "read", Mock(side_effect=LinkLostError("it ended")))
+@pytest.mark.parametrize("error", [LinkLostError("the cause"), RunError("the cause"), MemoryError("the cause")])
+def test_primary_whose_fetch_fails__gives_all_secondaries_the_cause(links, monkeypatch, error: Exception) -> None:
+    monkeypatch.setattr(RandomUpdates, "read", Mock(side_effect=error))
     copies = [Replica(own).fragments.begin(update(0)) for own in links]
     for copy in copies:
-        with pytest.raises(RunError):
+        with pytest.raises((RunError, MemoryError), match="the cause"):
             copy.finish()
 
 

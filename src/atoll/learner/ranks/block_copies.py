@@ -1,6 +1,8 @@
 """Copies one rank's blocks between its model and the agent's shared memory."""
 
+import contextlib
 import logging
+from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from typing import Any, Protocol
 
@@ -30,6 +32,15 @@ class BlockMemory(Protocol):
         """Read this rank's part of an update into `own`, or of the sent contribution if `inbox` is None."""
 
 
+@contextlib.contextmanager
+def naming_lost_link() -> Iterator[None]:
+    """Turn the loss of a link that carries blocks into a RunError."""
+    try:
+        yield
+    except LinkLostError as error:
+        raise RunError(f"a rank of this learner is unreachable ({error}); {RESTART_RANKS}") from error
+
+
 class TransferEvent:
     """Completion of a transfer."""
 
@@ -52,10 +63,8 @@ class TransferEvent:
                 LONG_WAIT_S,
                 IF_IT_HANGS,
             )
-        try:
+        with naming_lost_link():
             self._future.result()
-        except LinkLostError as error:
-            raise RunError(f"a rank of this learner is unreachable ({error}); {RESTART_RANKS}") from error
 
 
 class ArrivingUpdate:

@@ -85,7 +85,7 @@ class PrimaryFragments(BlockFragments):
 
     def _read_blocks(self, action: ApplyUpdate) -> None:
         """Fill the shared inbox. This rank's own copy begins only afterward, because it replaces the anchor."""
-        with self._secondaries.closing_on_error():
+        with self._secondaries.sharing_errors():
             self._secondaries.wait_for_requests(FillInbox(action.fragment, action.inbox))
             super()._read_blocks(action)
             inputs = self._inputs(action)
@@ -99,7 +99,7 @@ class PrimaryFragments(BlockFragments):
         super().revert(index)
 
     def _report_anchor(self, index: int) -> None:
-        with self._secondaries.closing_on_error():
+        with self._secondaries.sharing_errors():
             self._secondaries.wait_for_requests(FillInbox(index, inbox=None))
             anchor = self._anchor_payload(index)  # This waits until the device has written it.
             self._secondaries.report_filled(len(anchor))

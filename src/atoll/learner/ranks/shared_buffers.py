@@ -22,8 +22,9 @@ from enum import IntEnum
 import numpy as np
 
 from atoll.learner.exchange.model_fragments import FastCopies
+from atoll.learner.ranks.block_copies import naming_lost_link
 from atoll.learner.ranks.group import rank_ended, send_to_all
-from atoll.learner.ranks.messages import FillInbox, InboxFilled, RankSocket, SharedFile, frame_of
+from atoll.learner.ranks.messages import Failed, FillInbox, InboxFilled, RankSocket, SharedFile, frame_of
 from atoll.protocol.config import RunConfig
 from atoll.protocol.site_link.frames import LinkLostError
 from atoll.protocol.site_link.shared_memory import create_file
@@ -124,15 +125,17 @@ class LinksToSecondaries(ReplicaLinks):
         """Let the secondaries read the inbox."""
         self._send(InboxFilled(anchor_bytes))
 
-    def _send(self, message: SharedFile | InboxFilled, descriptors: tuple[int, ...] = ()) -> None:
+    def _send(self, message: SharedFile | InboxFilled | Failed, descriptors: tuple[int, ...] = ()) -> None:
         send_to_all(self._links.values(), frame_of([message]), descriptors)
 
     @contextlib.contextmanager
-    def closing_on_error(self) -> Iterator[None]:
-        """Close the links if this block fails. Otherwise the secondaries would wait for their inbox forever."""
+    def sharing_errors(self) -> Iterator[None]:
+        """Make the secondaries raise an exception of this block too. They may reach rank 0 before this rank does."""
         try:
-            yield
-        except Exception:
+            with naming_lost_link():
+                yield
+        except Exception as error:
+            self._send(Failed.of(error))
             self._close_links()
             raise
 
@@ -149,9 +152,11 @@ class LinkToPrimary(ReplicaLinks):
     def request(self, request: FillInbox) -> InboxFilled:
         """Return once this inbox is filled. The caller must have finished reading its previous content."""
         [(primary, link)] = self._links.items()
+        send_to_all([link], frame_of([request]))  # A primary that is gone may have sent its error first.
         with _naming_lost_rank(primary):
-            link.send(request)
             [filled] = link.receive()
+        if isinstance(filled, Failed):
+            raise filled.error(f"rank {primary}")
         assert isinstance(filled, InboxFilled)
         return filled
 
