@@ -53,6 +53,20 @@ def test_next_agent__sends_the_quantized_values_as_they_are() -> None:
     served(scenario, connections=1)
 
 
+def test_upload_that_has_arrived__keeps_no_code__and_is_never_rounded_again() -> None:
+    async def scenario(rig: Rig) -> None:
+        key = rig.accept(1)
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, bits=4))).result == "ok"
+        quantized = bytes(rig.data)
+        assert not rig.uploads._codes[0].data
+        rig.service.uploads.discard(key)
+        rig.accept(1)
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, again=True, bits=2))).result == "ok"
+        assert [bytes(arrival.payload) for arrival, _ in rig.complete] == [quantized, quantized]
+
+    served(scenario)
+
+
 def test_values_that_are_not_finite__reach_the_syncer__which_refuses_them() -> None:
     async def scenario(rig: Rig) -> None:
         rig.accept(1)

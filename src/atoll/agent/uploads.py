@@ -30,6 +30,7 @@ class _Code(NamedTuple):
 
     seq: int
     data: bytes
+    """Empty if they send the buffer as it is."""
 
 
 class _UploadAttempt:
@@ -213,8 +214,16 @@ class Uploads:
             await attempt.task
         if self._running.get(key) is attempt:
             del self._running[key]
+        if attempt.result in (UploadResult.OK, UploadResult.UNWANTED):
+            self._free_code(action)
         moved_bytes, duration_ns = attempt.measure_rate()
         return UploadEnded(action.fragment, action.seq, attempt.result, moved_bytes, duration_ns, action.shard)
+
+    def _free_code(self, action: StartUpload) -> None:
+        """Keep only the fact that the buffer was quantized. The codes of all fragments would take much memory."""
+        code = self._codes.get(action.fragment)
+        if code is not None and code.seq == action.seq:
+            self._codes[action.fragment] = _Code(action.seq, b"")
 
     def begin_session(self) -> None:
         """Forget all quantized contributions, because a new session numbers its contributions from 1 again."""
