@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.control.plan_change import PlanChange, group_by_rates, known_rates_differ, plan_of_site
+from atoll.control.plan_change import PlanChange, plan_of_site
 from atoll.errors import ConfigError
 from atoll.plan.proposals import plan_conflict, plan_of
 from atoll.plan.stages import Position, next_plan
 from atoll.protocol.config import Length
+from atoll.protocol.hyperparameters import stated_values
 from atoll.protocol.plan import NO_OPTIONS, PlanOptions, Proposal
 
 FIRST = Proposal(Length(steps=100), 64)
@@ -83,18 +84,25 @@ def test_another_batch_in_an_option__keeps_the_tokens__and_admits_unchanged_conf
     assert plan_conflict(plan, FIRST._replace(batch_tokens=128)) is None
 
 
-def test_sites__are_grouped_by_all_their_learning_rates() -> None:
-    in_fp32 = 0.20000000298023224
-    rates = {"a": (0.08, 0.2), "b": (0.2, 0.32), "c": (0.08, in_fp32), "d": (0.02, 0.2), "unknown": ()}
-    *known, unknown = map(str, group_by_rates(rates))
-    assert known == ["a, c: 0.08, 0.2", "b: 0.2, 0.32", "d: 0.02, 0.2"]
-    assert unknown == "unknown: unknown, so check the config yourself"
+def with_rates(*rates: float) -> Proposal:
+    return FIRST._replace(hyperparameters=stated_values(("lr", rate) for rate in rates))
 
 
-@pytest.mark.parametrize(
-    ("rates", "differ"), [([(), ()], False), ([(0.1,), ()], False), ([(0.1,), (), (0.2,)], True)], ids=str
-)
-def test_unknown_rates__are_shown__but_are_no_difference(rates: list[tuple[float, ...]], differ: bool) -> None:
-    groups = group_by_rates(dict(zip("abc", rates, strict=False)))
-    assert "unknown" in "".join(map(str, groups))
-    assert known_rates_differ(groups) == differ
+def test_sites__are_grouped_by_their_hyperparameters__and_the_chosen_ones_become_the_plans() -> None:
+    change = replace(change_at_half(), present=plan_of(with_rates(0.02), NO_OPTIONS))
+    candidates = change.candidates({"a": with_rates(0.005, 0.1), "b": with_rates(0.02), "c": with_rates(0.1, 0.005)})
+    assert list(map(str, candidates)) == [
+        "a, c: lr=0.005/0.1 instead of 0.02",
+        "b: the same length, batch and model as now",
+    ]
+    assert plan_of_site(candidates, "c").hyperparameters == (("lr", (0.005, 0.1)),)
+
+
+def test_unknown_hyperparameters__are_no_difference() -> None:
+    [candidate] = change_at_half().candidates({"a": with_rates(), "b": with_rates(0.02)})
+    assert str(candidate) == "a, b: lr=0.02"
+
+
+def test_new_options__keep_the_hyperparameters() -> None:
+    change = replace(change_at_half(PlanOptions(sites=3)), present=plan_of(with_rates(0.02), NO_OPTIONS))
+    assert change.without_sites().hyperparameters == (("lr", (0.02,)),)

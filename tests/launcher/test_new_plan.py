@@ -26,6 +26,7 @@ from tests.support.bucket_runs import URL
 from tests.support.launched_runs import FAST, merges
 from tests.support.real_runs import lines_of
 from tests.support.staged_runs import LOOP, configured_loop, output_of, steps_in
+from tests.support.tapes import tape_lines
 
 FIRST = "400 16"
 DOUBLED = "200 32"
@@ -148,16 +149,15 @@ def test_a_site_with_an_old_learning_rate__is_shown_before_the_commit(start_sync
     wait_for(lambda: list(Path("a").rglob("state")), "a checkpoint with the old rate")
     Path("a.config").write_text(f"{FIRST} 0.005")
     refusal = output_of(start_atoll(*NEW_RECIPE, "--yes"), code=2)
-    assert "  a: 0.005\n  b: 0.02\n" in refusal
-    assert "learning rates differ; correct the configs" in refusal
+    assert "  a: lr=0.005 instead of 0.02\n  b: the same length" in refusal
+    assert "the sites disagree" in refusal
     assert "The plan is unchanged" in refusal
 
-    wait_for_step("a", sites["a"], rows=8)
-    assert "learning rates differ, and each site" in output_of(answer("n"), code=2)
-
-    wait_for_step("a", sites["a"], rows=8)
+    wait_for_step("b", sites["b"], rows=8)
+    refusal = "this site states lr=0.005, but the run has 0.02"
+    wait_for(lambda: refusal in str(tape_lines(Path("run"), "refusalline")), "the refusal of a")
     Path("b.config").write_text(f"{FIRST} 0.005")
-    assert "  a, b: 0.005\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
+    assert "  a, b: lr=0.005 instead of 0.02\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
 
 
 @pytest.mark.slow

@@ -117,6 +117,8 @@ class Bench:
             kw.get("extra", ""),
             weights=kw.get("weights", UNKNOWN_WEIGHTS),
             resumed_step=kw.get("resumed_step", 0),
+            hyperparameters=kw.get("hyperparameters", ()),
+            base=kw.get("base", ()),
         )
         self.feed(StreamOpened(stream, hello))
         answer = self.sent[stream][0]

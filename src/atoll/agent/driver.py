@@ -218,7 +218,8 @@ class AgentDriver:
             weights=setup.weights,
             resume_only=self._machine.is_leaving,
             resumed_step=setup.resumed_step,
-            learning_rates=setup.learning_rates,
+            hyperparameters=setup.hyperparameters,
+            base=setup.base,
             version=__version__,
             age_ns=time.monotonic_ns() - self._started_ns,
         )

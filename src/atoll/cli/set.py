@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
+from typing import cast
 
 from atoll.cli.arguments import command
 from atoll.cli.settings import Setting, parse_settings, respell
@@ -10,8 +11,8 @@ from atoll.common.options import argument, spelling_of
 from atoll.control.requests import change_settings
 from atoll.control.stored_run import StoredRun
 from atoll.errors import ConfigError
-from atoll.plan.changes import RESCALED, SWITCH, TUNABLE, describe_changes
-from atoll.protocol.config import RunConfig
+from atoll.plan.changes import RESCALED, SWITCHES, TUNABLE, describe_changes
+from atoll.protocol.config import SWITCH, RunConfig
 from atoll.syncer.service.continuation import TICKETS_EXPIRED, how_to_continue
 
 SPELLINGS = {name: spelling_of(name) for name in TUNABLE}
@@ -31,6 +32,7 @@ class Set:
         lr-scale                  a factor of at most 1 on all learning rates; it replaces any earlier one
         checkpoint-minutes        the time between two checkpoints; 0 is the default
         exclusion                 on or off: whether to drop the work of a site that disagrees with the others
+        mixed-hyperparameters     on or off: whether to admit sites that state other hyperparameters
         outer-lr, outer-momentum  the outer Nesterov step
         quorum                    the learners that a merge needs; 0 is the default
         grace                     the share of the spare time for which a slot waits for slower learners
@@ -70,10 +72,10 @@ def changes_of(words: Sequence[str]) -> dict[str, int | float]:
         raise ConfigError(f"nothing to change; give NAME=VALUE, like outer-lr=0.5, for {names}")
     fixed = {spelling_of(field.name): f"cannot change during a run; choose from {names}" for field in fields(RunConfig)}
     values = parse_settings(words, [_setting(name) for name in TUNABLE], fixed | PLANNED)
-    return {name: SWITCH.index(value) if isinstance(value, str) else value for name, value in values.items()}
+    return cast(dict[str, int | float], values)
 
 
 def _setting(name: str) -> Setting:
-    if name == "exclusion":
-        return Setting(name, str, choices=SWITCH)
+    if name in SWITCHES:
+        return Setting(name, int, choices=SWITCH)
     return Setting(name, int if name in WHOLE_NUMBERS else float)

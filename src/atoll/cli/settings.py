@@ -30,7 +30,7 @@ class Setting:
         if self.choices:
             if text not in self.choices:
                 raise ConfigError(f"{spelling}={text!r:.60} is unknown; choose one of {', '.join(self.choices)}")
-            return text
+            return self.choices.index(text) if self.value_type is int else text
         try:
             return parse_whole_number(text) if self.value_type is int else parse_number(text)
         except ValueError:

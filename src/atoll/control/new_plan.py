@@ -17,7 +17,7 @@ from atoll.common.files.bucket import poll_s
 from atoll.common.script_events import RETRY_S
 from atoll.common.stdio import exiting_on_signals, warn
 from atoll.common.units import duration
-from atoll.control.plan_change import Candidate, PlanChange, group_by_rates, known_rates_differ, plan_of_site
+from atoll.control.plan_change import Candidate, PlanChange, plan_of_site
 from atoll.control.stored_run import POLL_S, StoredRun
 from atoll.errors import ConfigError, FencedError, RunError
 from atoll.monitor.display.run_end import refresh_summary
@@ -108,7 +108,6 @@ class NewPlan:
         answers = self._ask_sites(review, before)
         change = self._change()
         plan = self._choose(change, answers)
-        self._compare_rates(review)
         self._confirm(change, plan)
         idle_run = self._paused_run(review)
         if self._change() != change:  # For example, by a rollback.
@@ -298,23 +297,6 @@ class NewPlan:
         if len(candidates) > 1:
             return plan_of_site(candidates, self._ask_for_site(candidates))
         return plan_of_site(candidates, candidates[0].sites[0])
-
-    def _compare_rates(self, review: Review) -> None:
-        """Show the sites' learning rates. They are no part of the plan, so no site is refused for them later."""
-        groups = group_by_rates(plan_review.read_learning_rates(self.run.location, review))
-        if not groups:
-            return
-        print("the learning rates in the configs, before any schedule, are")
-        for group in groups:
-            print(f"  {group}")
-        if not known_rates_differ(groups):
-            return
-        if self.is_confirmed and self.right_site is None:
-            raise ConfigError(
-                "the sites' learning rates differ; correct the configs and repeat the command, or commit the plan "
-                "anyway with --from-site NAME"
-            )
-        print("the learning rates differ, and each site trains with those of its own config")
 
     def _plan_without_answers(self, change: PlanChange, known: KnownSites) -> Plan:
         if self.given != NO_OPTIONS:

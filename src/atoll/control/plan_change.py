@@ -1,6 +1,6 @@
 """Compares the sites' proposals for a run's next plan, for `atoll resume --new-recipe`. Pure."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -8,8 +8,6 @@ from atoll.errors import ConfigError
 from atoll.plan.stages import Position, describe_differences, next_plan, plan_with_options
 from atoll.protocol.config import NO_LENGTH
 from atoll.protocol.plan import NO_OPTIONS, Plan, PlanOptions, Proposal, in_tokens
-
-UNKNOWN_RATES = "unknown, so check the config yourself"
 
 
 class Candidate(NamedTuple):
@@ -45,10 +43,11 @@ class PlanChange:
         return self._checked(plan_with_options(self.present, self.given))
 
     def candidates(self, proposals: Mapping[str, Proposal]) -> list[Candidate]:
-        """Return one candidate for each group of sites that agree."""
+        """Return one candidate for each group of sites that agree. Unknown hyperparameters agree with any."""
+        known = next(filter(None, (proposal.hyperparameters for proposal in proposals.values())), ())
         groups: dict[object, Candidate] = {}
         for site, proposal in proposals.items():
-            plan, text = self._evaluate(proposal)
+            plan, text = self._evaluate(proposal._replace(hyperparameters=proposal.hyperparameters or known))
             key = text if plan is None else (text, plan.length)
             group = groups.get(key, Candidate((), plan, text))
             groups[key] = group._replace(sites=(*group.sites, site))
@@ -68,30 +67,6 @@ class PlanChange:
     def _checked(self, plan: Plan) -> Plan:
         self.position.check_can_continue(plan, is_adopted=self.is_adopted)
         return plan
-
-
-class SiteRates(NamedTuple):
-    """The learning rates in one config, and the sites that have them."""
-
-    sites: tuple[str, ...]
-    rates: str
-
-    def __str__(self) -> str:
-        return f"{', '.join(self.sites)}: {self.rates}"
-
-
-def group_by_rates(rates_by_site: Mapping[str, Sequence[float]]) -> list[SiteRates]:
-    """Return one entry for each group of sites that agree, and one for the sites whose rates are unknown."""
-    groups: dict[str, tuple[str, ...]] = {}
-    for site, rates in rates_by_site.items():
-        # Rounding makes a rate in an fp32 tensor equal to the same rate as a Python number.
-        text = ", ".join(dict.fromkeys(f"{rate:.5g}" for rate in rates)) or UNKNOWN_RATES
-        groups[text] = (*groups.get(text, ()), site)
-    return [SiteRates(sites, text) for text, sites in groups.items()]
-
-
-def known_rates_differ(groups: Sequence[SiteRates]) -> bool:
-    return sum(group.rates != UNKNOWN_RATES for group in groups) > 1
 
 
 def plan_of_site(candidates: list[Candidate], site: str) -> Plan:

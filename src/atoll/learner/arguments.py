@@ -3,9 +3,8 @@
 import contextlib
 import math
 import operator
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX
@@ -13,7 +12,7 @@ from atoll.errors import ConfigError
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.method.batch_share import SiteBatch
 from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
-from atoll.protocol.messages import GROUPS_MAX
+from atoll.protocol.hyperparameters import StatedValues
 
 
 class LoopBatch(NamedTuple):
@@ -119,15 +118,8 @@ class OptimizerTraits(NamedTuple):
     scales_decay: bool = True
     translation_problem: str | None = None
     """Why they cannot follow the translation of a recipe, with the remedy."""
-    learning_rates: tuple[float, ...] = ()
-    """The value for `Hello.learning_rates`."""
-
-
-def combined_rates(rates_by_rank: Sequence[Sequence[float]]) -> tuple[float, ...]:
-    """Return the learning rates of a whole site, whose pipeline stages may differ. Empty if a rank's are unknown."""
-    if not all(rates_by_rank):
-        return ()
-    return tuple(sorted(set(chain.from_iterable(rates_by_rank)))[-GROUPS_MAX:])
+    hyperparameters: StatedValues = ()
+    """The values that the script's config states."""
 
 
 SCRIPT_OPTIMIZER = OptimizerTraits()

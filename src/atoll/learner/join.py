@@ -33,9 +33,11 @@ from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.recipe_share import LoopShare, fetch_sites, share_of_loop, share_of_program
 from atoll.plan.model_settings import with_settings
 from atoll.plan.proposals import unmet_requests
+from atoll.protocol.base_model import Signatures
 from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.hyperparameters import highest_rate
 from atoll.protocol.plan import describe_plan
-from atoll.protocol.recipe import Recipe
+from atoll.protocol.recipe import TINY_LR, Recipe
 from atoll.protocol.site_link.agent_pipe import Setup
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_known_to_be_over, is_path, is_ticket, site_of, source_of
@@ -125,6 +127,7 @@ def prepare_join(
     leads: bool = True,
     optimizer: OptimizerTraits = SCRIPT_OPTIMIZER,
     data_ranks: int = 1,
+    base: Signatures = (),
 ) -> PreparedJoin:
     """Check the arguments and the environment, and return everything that is needed to connect.
 
@@ -134,6 +137,7 @@ def prepare_join(
         leads: Whether this is the learner's first rank.
         optimizer: What Atoll can change in the script's optimizers.
         data_ranks: The learner's ranks that read different batches.
+        base: The signatures of its frozen parameters.
     """
     options = arguments.options
     source = source_of(arguments.address)
@@ -161,7 +165,7 @@ def prepare_join(
     recipe = Recipe(
         accumulation=options.accumulation,
         scales_lr=optimizer.scales_lr and not options.keep_lr,
-        tiny_steps=options.tiny_steps,
+        tiny_steps=_has_tiny_steps(tensors, optimizer) if options.tiny_steps is None else options.tiny_steps,
         steps_per_epoch=arguments.steps_per_epoch or 0,
         private=not data_choice.shared,
         declared=_for_optimizer(share.recipe, optimizer),
@@ -187,11 +191,17 @@ def prepare_join(
         resumed_step=arguments.resumed_step,
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
-        learning_rates=optimizer.learning_rates,
+        hyperparameters=optimizer.hyperparameters,
+        base=base,
     )
     logs = SessionLogs(step_log_folder, setup.name)
     timeout_s = arguments.timeout_s + name_wait_s
     return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step)
+
+
+def _has_tiny_steps(tensors: tuple[TensorSpec, ...], optimizer: OptimizerTraits) -> bool:
+    """Return whether bf16 would round the steps away. Weights in bf16 lose them without Atoll too."""
+    return 0 < highest_rate(optimizer.hyperparameters) <= TINY_LR and "bfloat16" not in dtypes_of_layers(tensors)
 
 
 def _for_optimizer(recipe: DeclaredRecipe | None, optimizer: OptimizerTraits) -> DeclaredRecipe | None:

@@ -44,6 +44,8 @@ class JoinOptions:
     "local": none. Or patterns of their names, such as `("*.running_*", "codebook")`."""
     exchange_frozen: bool = False
     """Also exchange frozen parameters, because the script unfreezes some during training. Only for PyTorch."""
+    local_frozen: tuple[str, ...] = ()
+    """Patterns of the base model's parameters that may differ between sites, such as `("teacher.*",)`."""
     compatibility_tag: str = ""
     """Text that must be equal for all learners. Use it for settings that change no shape, such as "relu"."""
     step_log_dir: str | os.PathLike[str] | None = None
@@ -51,15 +53,17 @@ class JoinOptions:
     gpu_buffer_limit: str = "auto"
     """GPU memory for all of PyTorch's copies, such as "1 GiB". "auto" takes at most 10% of the spare memory."""
     loss_scaling: bool = False
-    """The script uses a `GradScaler`, so a loss that is not finite is an error only after 16 steps in a row."""
+    """The script scales its loss, so a loss that is not finite is an error only after 16 steps in a row. A
+    `GradScaler` or DeepSpeed needs no option."""
     accumulation: int = 1
     """Batches per optimizer step. Pass this only if the script divides them by `learner.batch_divisor`."""
     divide_by: Division | None = None
     """The argument `by` that a trainer passes to `learner.batches`. A loop of your own passes that itself."""
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
-    tiny_steps: bool = False
-    """Let a new run exchange fp32, unless its `bits` are set. For learning rates near 1e-6, except in bf16."""
+    tiny_steps: bool | None = None
+    """Let a new run exchange fp32, unless its `bits` are set. Default: if a PyTorch optimizer states rates of at most
+    2e-6, and the weights are not in bf16."""
     recipe: DeclaredRecipe | None = None
     """The recipe of a program whose batch Atoll has divided. Integrations set this."""
     batch_varies: bool = False
@@ -73,15 +77,18 @@ class JoinOptions:
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
         check_site(self.site)
+        if not isinstance(self.tiny_steps, bool | None):
+            raise ConfigError(f"tiny_steps={self.tiny_steps!r:.60} must be {TYPE_NAMES[bool]}")
         check_division("divide_by", self.divide_by)
         if not isinstance(self.accumulation, int) or not 1 <= self.accumulation <= ACCUMULATION_MAX:
             raise ConfigError(f"accumulation={self.accumulation!r:.60} must be a whole number of batches, 1 or more")
         check_waits(offline_timeout_s=self.offline_timeout_s)
         if self.name_wait_s is not None:
             check_waits(name_wait_s=self.name_wait_s)
-        has_patterns = isinstance(self.buffers, tuple) and all(isinstance(pattern, str) for pattern in self.buffers)
-        if not has_patterns:
+        if not _are_patterns(self.buffers):
             check_choice("buffers", self.buffers, BUFFERS)  # type: ignore[arg-type]
+        if not _are_patterns(self.local_frozen):
+            raise ConfigError(f"local_frozen={self.local_frozen!r:.60} must be a tuple, such as ('teacher.*',)")
         if self.gpu_buffer_bytes is not None and self.gpu_buffer_bytes < GPU_BUFFER_MIN_BYTES:
             raise ConfigError(f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 'auto', or '64 KiB' or more")
         tag = self.compatibility_tag
@@ -111,6 +118,10 @@ class JoinOptions:
 
 
 DEFAULTS = JoinOptions()
+
+
+def _are_patterns(value: object) -> bool:
+    return isinstance(value, tuple) and all(isinstance(pattern, str) for pattern in value)
 
 
 def shares_buffer(buffers: str | tuple[str, ...], name: str) -> bool:

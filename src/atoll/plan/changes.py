@@ -7,16 +7,15 @@ merges (R18). Learners never use these settings; they follow the syncer's pace a
 from collections.abc import Iterable, Mapping
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import Length, RunConfig, check_given_rates, length_in, with_changes
+from atoll.protocol.config import SWITCH, Length, RunConfig, check_given_rates, length_in, with_changes
 from atoll.protocol.plan import NEW_RECIPE_COMMAND, Plan
 
 RATES = ("outer_lr", "outer_momentum")
 DECOUPLED_ONLY = ("quorum", "grace_factor", "exclusion")
 """Settings that apply only with mode=decoupled. The other modes wait for all learners, and reject changes to them."""
-TUNABLE = (*RATES, *DECOUPLED_ONLY, "lr_scale", "checkpoint_minutes", *Length._fields)
+TUNABLE = (*RATES, *DECOUPLED_ONLY, "lr_scale", "mixed_hyperparameters", "checkpoint_minutes", *Length._fields)
 """All settings that `atoll set` can change."""
-SWITCH = ("off", "on")
-"""The user's words for False and True, in this order."""
+SWITCHES = ("exclusion", "mixed_hyperparameters")
 ENDED = "the run is ending and its last merges have begun, so settings can no longer change"
 ENDING = "the run has reached its last slot; when it is over, repeat this command to reopen it"
 RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the run move back to that point"
@@ -26,7 +25,7 @@ def describe_changes(changes: Iterable[tuple[str, int | float]]) -> str:
     """Return changes as NAME=VALUE."""
     parts = []
     for name, value in changes:
-        text = SWITCH[bool(value)] if name == "exclusion" else value
+        text = SWITCH[bool(value)] if name in SWITCHES else value
         parts.append(f"{name}={text}")
     return ", ".join(parts)
 

@@ -12,6 +12,7 @@ from atoll.errors import ConfigError
 from atoll.plan.model_settings import differences, updated_settings
 from atoll.plan.proposals import plan_of
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.hyperparameters import describe
 from atoll.protocol.plan import Plan, PlanOptions, Proposal, describe_length, in_tokens
 
 
@@ -86,7 +87,7 @@ def next_plan(present: Plan, proposal: Proposal, given: PlanOptions) -> Plan:
 def plan_with_options(present: Plan, given: PlanOptions) -> Plan:
     """Return the plan with only the owner's options changed. Raises ConfigError."""
     length = in_tokens(present.length, present.batch_tokens)
-    proposal = Proposal(length, present.batch_tokens, present.model_settings)
+    proposal = Proposal(length, present.batch_tokens, present.model_settings, present.hyperparameters)
     plan = plan_of(proposal, present.options_with(given))
     # The run keeps its tokens, so the steps in the unchanged configs no longer give its length.
     has_other_batch = present.batch_tokens not in (0, plan.batch_tokens)
@@ -102,6 +103,12 @@ def describe_differences(old: Plan, new: Plan) -> Iterator[str]:
         yield f"expected-learners={new.sites} instead of {old.sites}"
     for name, old_value, new_value in differences(old.model_settings, new.model_settings):
         yield f"{name:.80}={new_value:.80} instead of {old_value:.80}"
+    old_values = dict(old.hyperparameters)
+    for name, values in new.hyperparameters:
+        if name not in old_values:
+            yield f"{name}={describe(values)}"
+        elif values != old_values[name]:
+            yield f"{name}={describe(values)} instead of {describe(old_values[name])}"
 
 
 def describe_trained(plan: Plan, progress: float) -> str:

@@ -23,6 +23,8 @@ MODES = ("decoupled", "streaming", "diloco")
 APPLY_MODES = ("overwrite", "rebase")
 PAYLOADS = ("bf16", "fp32")
 WEIGHTINGS = ("auto", "paper")
+SWITCH = ("off", "on")
+"""The user's words for 0 and 1, in this order."""
 CHOICES = {
     "merge": tuple(MERGE_RULES),
     "weighting": WEIGHTINGS,
@@ -207,6 +209,9 @@ class Method:
         "from_pretrained, an adapter's base, and quantized or offloaded parameters always stay out.",
         choices=CHOICES["frozen"],
     )
+    mixed_hyperparameters: int | None = setting(
+        "on admits sites whose configs state other hyperparameters than the run's. Default: off.", choices=SWITCH
+    )
     checkpoint_minutes: float | None = setting(
         "Time between two checkpoints of the syncer. Default: enough to write only 20 MB/s, but at most 15."
     )
@@ -283,6 +288,7 @@ class RunConfig(Method):
     """Strength p of orthogonalization: weak directions grow up to 50 ** p times against strong ones. 0 turns it off."""
     keeps_adam_rate: int = 0
     """Switch (0 or 1) to translate the learning rate only for Muon, and not for the groups that Adam trains."""
+    mixed_hyperparameters: int = 0
     exclusion: int = 1
     """Switch (0 or 1) to stop merging a learner that keeps disagreeing with the others, instead of only warning."""
     stretch_max: int = 1
@@ -360,6 +366,7 @@ class RunConfig(Method):
         check_between("keeps_range_order", self.keeps_range_order, 0, 1)
         check_between("keep_recipe", self.keep_recipe, 0, 1)
         check_between("exclusion", self.exclusion, 0, 1)
+        check_between("mixed_hyperparameters", self.mixed_hyperparameters, 0, 1)
         check_between("stale_max", self.stale_max, 0, STEPS_MAX)
 
     def _check_mode(self) -> None:

@@ -18,8 +18,10 @@ from msgspec import Meta
 from atoll.common.limits import NAME_PATTERN, Count, FragmentIndex, Hash, LearnerName, MetricName, PerFragment, Word
 from atoll.method.inner_lr import LR_FACTOR_MAX
 from atoll.method.translation import BATCH_RATIO_MAX
+from atoll.protocol.base_model import Signatures
 from atoll.protocol.config import INTERVAL_MAX, LEARNERS_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
 from atoll.protocol.data_messages import DataGranted, DataRequest, Pieces
+from atoll.protocol.hyperparameters import StatedValues
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problems
@@ -49,14 +51,6 @@ GREETING: Topic = "greeting"
 Note = tuple[Topic, Annotated[str, Meta(max_length=NOTE_LENGTH_MAX)]]
 METRICS_MAX = 32
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
-GROUPS_MAX = 16
-GROUP_NAME_MAX = 100
-GROUP_VALUES_MAX = 24
-GroupValues = tuple[
-    Annotated[str, Meta(max_length=GROUP_NAME_MAX)],
-    Annotated[tuple[tuple[Word, float | Word], ...], Meta(max_length=GROUP_VALUES_MAX)],
-]
-
 
 Address = Annotated[str, Meta(max_length=ADDRESS_LENGTH_MAX)]
 Addresses = Annotated[tuple[Address, ...], Meta(max_length=SHARDS_MAX)]
@@ -253,17 +247,19 @@ class Hello:
     """The learner's version of Atoll."""
     age_ns: Count = 0
     """Time since the script has called `join`. An older script cannot have read a newer config."""
-    learning_rates: Annotated[tuple[float, ...], Meta(max_length=GROUPS_MAX)] = ()
-    """The distinct rates in the script's config, before any schedule, in ascending order; empty if they are unknown."""
+    hyperparameters: StatedValues = ()
+    """The values in the script's config, before any schedule; empty if they are unknown."""
+    base: Signatures = ()
+    """Its frozen parameters. Those that the run does not exchange must equal the other sites'."""
 
     @property
     def proposal(self) -> Proposal:
         """The plan that the script states."""
         declared = self.recipe.declared
         if declared is None:
-            return Proposal(self.length, 0, self.extra)
+            return Proposal(self.length, 0, self.extra, self.hyperparameters)
         length = Length(tokens=declared.tokens) if declared.tokens else self.length
-        return Proposal(length, declared.batch_tokens, self.extra)
+        return Proposal(length, declared.batch_tokens, self.extra, self.hyperparameters)
 
 
 class Draw(NamedTuple):
@@ -287,8 +283,6 @@ class Report:
     timings: Timings = Timings()
     sent_ns: int = 0
     """The agent's monotonic clock at sending. The syncer returns it in Pace, which measures the delay."""
-    frozen: Annotated[tuple[float, ...], Meta(max_length=64)] = ()
-    """Signatures of the model's frozen parameters, if it has any. `notice_rules.frozen_weights_differ` reads them."""
     metrics: Metrics = ()
     """Newest values of the script's own metrics since the previous report, by name."""
     link: LinkSpeed = NO_LINK
@@ -306,8 +300,6 @@ class Report:
     """Steps in a row that were skipped or had no tokens. It is 0 unless there are so many that it is a problem."""
     checkpoint_step: Annotated[int, Meta(le=STEPS_MAX)] = 0
     """The number that the script would give a checkpoint now."""
-    hyperparameters: Annotated[tuple[GroupValues, ...], Meta(max_length=GROUPS_MAX)] = ()
-    """The script's own values, before any translation: for each group of parameters, its name and its values."""
     site_network: SiteNetwork = NO_SITE_NETWORK
     delay: Delay | None = None
     """Mean over the contributions since the previous value. It is sent about once per round."""

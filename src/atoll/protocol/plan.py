@@ -14,6 +14,7 @@ from msgspec import Meta
 from atoll.common.limits import COUNT_MAX, Count
 from atoll.errors import ConfigError
 from atoll.protocol.config import LEARNERS_MAX, NO_LENGTH, Length, check_between
+from atoll.protocol.hyperparameters import StatedValues
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 NEW_RECIPE_COMMAND = "`atoll resume RUN --new-recipe`"
@@ -38,6 +39,7 @@ class Proposal(NamedTuple):
     batch_tokens: Count = 0
     """Tokens in one step of its data-parallel recipe; 0 if it states none."""
     model_settings: ModelSettings = ""
+    hyperparameters: StatedValues = ()
 
 
 class PlanOptions(NamedTuple):
@@ -75,6 +77,8 @@ class Plan:
     purpose: Purpose = Purpose.FINE_TUNING
     model_settings: ModelSettings = ""
     """The settings that give the weights their meaning (model_settings.py)."""
+    hyperparameters: StatedValues = ()
+    """The optimizer's values in the config that the plan comes from; empty if that has stated none."""
     has_owners_length: bool = False
     """Whether an option has set the length, so that a script may state any other."""
     has_owners_batch: bool = False

@@ -26,6 +26,7 @@ class ProblemKind(StrEnum):
     REPEATS = "repeats"
     LEARNING_RATE = "learning rate"
     OPTIMIZER = "optimizer"
+    """Like LEARNING_RATE, it is found only on the tapes of 0.12 and older."""
     UNUSED_CHECKPOINT = "unused checkpoint"
 
 
@@ -33,8 +34,6 @@ INHERITED_KINDS = frozenset(
     {
         ProblemKind.BATCH,
         ProblemKind.OTHER_DATA,
-        ProblemKind.LEARNING_RATE,
-        ProblemKind.OPTIMIZER,
         ProblemKind.UNUSED_CHECKPOINT,
     }
 )

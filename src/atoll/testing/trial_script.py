@@ -135,7 +135,7 @@ def with_loop(mode: str, model: Counter, device: torch.device, after_step: Calla
     optimizer = torch.optim.AdamW(model.parameters(), RATE)
     is_fp16 = mode == "fp16"
     scaler = torch.amp.GradScaler(device.type, 256.0, enabled=is_fp16)
-    learner = atoll.join(forward, optimizer, steps=STEPS, options=atoll.JoinOptions(loss_scaling=is_fp16))
+    learner = atoll.join(forward, optimizer, steps=STEPS)
     while learner.running:
         optimizer.zero_grad()
         with torch.autocast(device.type, torch.float16 if is_fp16 else torch.bfloat16):

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import atoll
-from atoll.errors import DataKindError, RefusedError
+from atoll.errors import RefusedError
 from atoll.learner.pytorch.frozen import frozen_role
 from atoll.learner.pytorch.names import FrozenRole, specs_of
 from atoll.tensors.layout import FROZEN, PARAMETER
@@ -130,9 +130,7 @@ def test_a_run_with_a_base_model__stops_a_site_with_another_one(start) -> None:
     syncer = start("syncer", settings=ENDLESS | {"frozen": "base"})
     first = join(address := address_of(syncer), 0)
     with first.learner:
-        for _ in range(50):
-            first.step()
-        second = join(address, 2)  # Joining takes so long that the first site's report has arrived.
-        with pytest.raises(DataKindError, match="site-2 has other frozen parameters than the run"):
-            second.finish()
+        with pytest.raises(RefusedError, match=r"other frozen parameters than the run \('0\.weight'\)"):
+            join(address, 2)
+        join(address, 2, options=atoll.JoinOptions(local_frozen=("0.*",))).learner.close()
         assert first.step()

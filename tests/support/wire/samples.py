@@ -11,6 +11,7 @@ from typing import Any, get_args
 
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
+from atoll.protocol.base_model import Signature
 from atoll.protocol.config import Length
 from atoll.protocol.data_messages import (
     DataGranted,
@@ -60,8 +61,22 @@ PIECE = Piece(1, 0, 2**47, 0, 2**19, 4000)
 CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(10, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", "berlin", 1e6, Length(600), recipe=RECIPE),
-    core.Report(COUNTERS, TIMINGS, 123_456_789, (0.5, -1.25), (("train/grad_norm", 1.5),)),
+    core.Hello(
+        10,
+        "run-1",
+        "berlin-1",
+        0,
+        HASH,
+        TENSORS,
+        "relu",
+        "berlin",
+        1e6,
+        Length(600),
+        recipe=RECIPE,
+        hyperparameters=(("lr", (0.5,)), ("optimizer", ("Adam",))),
+        base=(Signature("embed", -1.25),),
+    ),
+    core.Report(COUNTERS, TIMINGS, 123_456_789, (("train/grad_norm", 1.5),)),
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
     core.Declare(),

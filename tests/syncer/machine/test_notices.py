@@ -6,9 +6,9 @@ from itertools import permutations
 
 import pytest
 
-from atoll.protocol.messages import LOCAL_STATE, WASTED, Counters, RefusalKind, Refuse, Report
+from atoll.protocol.messages import LOCAL_STATE, WASTED, Counters, Refuse, Report
 from atoll.storage.tape.records import FleetLine
-from atoll.syncer.machine.events import Notice, StreamClosed
+from atoll.syncer.machine.events import Notice
 from tests.support.syncer_bench import Bench
 
 
@@ -45,33 +45,6 @@ def test_a_long_first_batch__does_not_stay_the_runs() -> None:
     for steps, tokens in ((1, 1000), (4, 1600), (8, 2400)):
         bench.receive_from("a", Report(Counters(steps, tokens)))
     assert bench.written(FleetLine)[-1].batch_tokens == 400
-
-
-@pytest.mark.parametrize(
-    ("frozen", "stops"), [((0.5, -1.0, 0.6), True), ((0.5, 1.02, 0.0), False), ((0.5, 1.5, 0.6), False), ((), False)]
-)
-def test_other_frozen_parameters__stop_the_learner_that_reports_them_later(frozen, stops: bool) -> None:
-    bench = Bench(learners=2)
-    for name in ("a", "b"):
-        bench.join(name)
-    bench.receive_from("a", Report(bench.counters(2), frozen=(0.5, 1.0, 0.0)))
-    bench.receive_from("b", Report(bench.counters(2), frozen=frozen))
-    bench.receive_from("a", Report(bench.counters(4), frozen=(0.5, 1.0, 0.0)))
-    assert not bench.sent_to("a", Refuse)
-    refusals = bench.sent_to("b", Refuse)
-    assert [refusal.kind for refusal in refusals] == [RefusalKind.DATA] * stops
-    assert all("load the same base model" in refusal.message for refusal in refusals)
-
-
-def test_a_lone_site__that_restarts_with_another_base__is_stopped() -> None:
-    bench = Bench()
-    bench.join("a")
-    bench.receive_from("a", Report(bench.counters(2), frozen=(0.5, 1.0, 0.0)))
-    assert bench.written(FleetLine)[-1].base_checksums == (0.5, 1.0, 0.0)
-    bench.feed(StreamClosed(bench.streams["a"]))
-    bench.join("a")
-    bench.receive_from("a", Report(bench.counters(2), frozen=(0.5, -1.0, 0.0)))
-    assert [refusal.kind for refusal in bench.sent_to("a", Refuse)] == [RefusalKind.DATA]
 
 
 @pytest.mark.parametrize("announced", [False, True])

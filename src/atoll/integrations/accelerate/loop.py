@@ -91,7 +91,6 @@ def _join(accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any
         length={"steps": steps} if steps else {},
         trainer_recipe=recipe,
         tokenizer=tokenizer_in(loader),
-        options={"loss_scaling": accelerator.scaler is not None},
     )
     steps_per_epoch = math.ceil(batch_count(loader) / accumulation)
     arguments = {"steps_per_epoch": steps_per_epoch, **given, "name": learner_name(given.get("name"))}

@@ -258,7 +258,6 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             tokenizer=tokenizer_in(module, trainer.datamodule, *loaders),
             options={
                 "accumulation": self._accumulation,
-                "loss_scaling": str(trainer.precision) == "16-mixed",
                 "exchange_frozen": self._unfreezes(trainer, module),
             },
             title=f"Lightning's Trainer of {type(module).__name__}",

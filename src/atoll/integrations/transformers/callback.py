@@ -281,7 +281,6 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             "accumulation": self._accumulation if can_divide else 1,
             "keep_lr": _generates_text(args),
             "tiny_steps": args.learning_rate <= TINY_LR and not is_bf16,  # bf16 loses such steps without Atoll too.
-            "loss_scaling": args.fp16 or self._trainer.accelerator.scaler is not None,
         }
 
     def _follow_schedule(self, script_steps: int) -> None:

@@ -30,7 +30,7 @@ from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.solo import SoloRank
 from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.protocol.config import length_of
-from atoll.protocol.messages import GroupValues, Report
+from atoll.protocol.messages import Report
 from atoll.protocol.plan import Purpose
 from atoll.protocol.reasons import Reason
 from atoll.protocol.ticket import is_off
@@ -52,15 +52,13 @@ class Learner(BaseLearner):
         self._read_rollbacks = rank.status.rollbacks
         """The newest `rollbacks` that the script has read."""
         self._recipe_lr = 0.0
-        self._recipe_values: tuple[GroupValues, ...] = ()
-        """The newest other arguments of `adamw_hyperparams`."""
-        rank.report_hooks.append(self._add_hyperparameters)
+        rank.report_hooks.append(self._add_lr)
         end = rank.end() if isinstance(rank, SoloRank) else None
         if end is not None:  # The script has resumed its last checkpoint.
             self._finish(end)
 
-    def _add_hyperparameters(self, report: Report) -> Report:
-        return replace(report, lr=self._recipe_lr, hyperparameters=self._recipe_values)
+    def _add_lr(self, report: Report) -> Report:
+        return replace(report, lr=self._recipe_lr)
 
     def _check_unknown_decay(self) -> None:
         """Refuse pretraining without `decay=`. Other runs rarely have enough decay to be spoiled, and get a note."""
@@ -127,7 +125,6 @@ class Learner(BaseLearner):
         """
         translation = self.translation
         self._recipe_lr = _host_number(learning_rate)
-        self._recipe_values = (("", (("b2", _host_number(b2)), ("weight_decay", _host_number(weight_decay)))),)
         return {
             "learning_rate": learning_rate * self.lr_factor * translation.lr_factor,
             "b2": translation.beta2(b2),

@@ -25,7 +25,6 @@ from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters
 from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
 from atoll.learner.pytorch.optim.schedules import Schedules, torch_scheduler
-from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.learner.pytorch.optim.state_origin import StateOrigin, current_stage
 from atoll.learner.pytorch.optim.undone_state import UndoneState
 from atoll.learner.pytorch.trained_weights import TrainedWeights
@@ -61,8 +60,7 @@ class Learner(TorchLearner):
         self._undone = UndoneState(local.optimizers, self._state_origin, self._warm_up_again)
         self._undone.check()
         self._adjust_hyperparameters()
-        script_values = ScriptValues(local.optimizers, self._decay.names)
-        rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to, script_values.add_to))
+        rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to))
         local.diagnostics.after_join(local.backend.tensors.tensor(spec.name) for spec in local.specs)
 
     @property
@@ -104,6 +102,7 @@ class Learner(TorchLearner):
             return self._undo_step()
         with self.record_errors():
             self._local.diagnostics.after_batch(is_divided=self._rank.data.reading.is_divided)
+            self._values.loss_scaling |= self._scaler_skips.has_scaler
             skipped = self._scaler_skips.end_batch(is_reported=bool(skipped))
             if not self._optimizer_steps.ends_step(skipped=skipped):
                 self.accumulate(tokens, loss, metrics)

@@ -45,6 +45,7 @@ from atoll.learner.pytorch.parallel.collectives import Group, group_of
 from atoll.learner.pytorch.parallel.local_tensors import reshard
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, place_in
 from atoll.learner.pytorch.solo import SoloLearner
+from atoll.learner.ranks.base_parts import signatures_of
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
@@ -187,7 +188,8 @@ def _start_rank(
         with _without_garbage_collection():
             # A single process is a learner with one rank. Its role lists all tensors and blocks of the model.
             [role] = assign_roles([local.holding])
-            prepared = prepare_join(role.tensors, arguments, optimizer=local.traits)
+            base = signatures_of(local.holding.base)
+            prepared = prepare_join(role.tensors, arguments, optimizer=local.traits, base=base)
         driver = start_driver(local.backend, prepared, partial(_attach, local, role), partial(_check_memory, role))
         return local, driver
     connections = Connections(group.rank, group.all_gather)
@@ -216,6 +218,8 @@ def _check_and_wrap_model(
     backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=frozen)
     data_place = None if data_group is None else place_in("data_group", data_group)
     local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)
+    if not is_off():
+        local.sample_base(options.local_frozen)
     if leads:
         warn_of_environment()
         warn_of_unknown_decay(optimizers)

@@ -17,6 +17,7 @@ from atoll.learner.exchange.model_fragments import ModelFragments
 from atoll.learner.machine.events import ApplyUpdate, CaptureSeed, ModelAction, Revert
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import warn_of_local_state
+from atoll.learner.pytorch.checks.base_samples import sample_base
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
@@ -81,6 +82,12 @@ class LocalModel:
         own_names = set(map(held.names.name, held))
         tied = tuple((name, name in own_names) for name in held.names.tied_names)
         return Holding(self._whole_specs, tuple(blocks), tuple(peers), data_place, tied)
+
+    def sample_base(self, local_frozen: Sequence[str]) -> None:
+        """Add samples of the frozen parameters to `holding`, except for those that match these patterns."""
+        held = self.backend.tensors
+        trained = [held.tensor(spec.name) for spec in self.specs if spec.kind == PARAMETER]
+        self.holding = replace(self.holding, base=sample_base(self.backend.model, held.names, trained, local_frozen))
 
     def attach(
         self,

@@ -82,8 +82,8 @@ class FollowerRank:
             self.local = create()
             prepared = prepare_join((), arguments, leads=False)
             options = common_options(prepared, arguments)
-            rates = self.local.traits.learning_rates
-            self._send(Introduction(self.local.holding, options, arguments.resumed_step, rates))
+            stated = self.local.traits.hyperparameters
+            self._send(Introduction(self.local.holding, options, arguments.resumed_step, stated))
             role, *route = map(self._raise_if_failed, self._receive())
             connections.use_trees()
             connections.open_route(*route)

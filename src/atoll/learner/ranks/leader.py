@@ -14,7 +14,7 @@ from functools import partial
 import numpy as np
 
 from atoll.errors import RankError, RunError
-from atoll.learner.arguments import JoinArguments, combined_rates
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.exchange.departure import PLANNED_EXIT, Departure
 from atoll.learner.exchange.driver import BoundaryStatus, Driver
 from atoll.learner.exchange.host_memory import check_host_memory
@@ -23,6 +23,7 @@ from atoll.learner.join import PreparedJoin, prepare_join, start_driver
 from atoll.learner.machine.events import End
 from atoll.learner.process.connection import Connection
 from atoll.learner.process.signals import Termination
+from atoll.learner.ranks.base_parts import signatures_of
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.feed_links import connect_leader
 from atoll.learner.ranks.group import RankGroup, check_same_skips
@@ -48,6 +49,7 @@ from atoll.learner.ranks.routes import busiest_values, routes_of
 from atoll.learner.ranks.union import assign_roles
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
+from atoll.protocol.hyperparameters import combined
 from atoll.protocol.messages import Report, SiteNetwork
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import PAYLOAD_BYTES, Layout
@@ -88,14 +90,16 @@ class LeaderRank:
     def _distribute_roles(self, arguments: JoinArguments) -> PreparedJoin:
         """Combine what all ranks hold into one model, and send each its role and its route."""
         introductions = self._group.answers()
-        self._roles = assign_roles([self.local.holding, *(other.holding for other in introductions)])
+        holdings = [self.local.holding, *(other.holding for other in introductions)]
+        self._roles = assign_roles(holdings)
         role = self._roles[0]
         # Nodes with disks of their own may have found different checkpoints.
         resumed_step = max(rank.resumed_step for rank in (arguments, *introductions))
         arguments = replace(arguments, resumed_step=resumed_step)
-        rates = combined_rates([rank.learning_rates for rank in (self.local.traits, *introductions)])
-        traits = self.local.traits._replace(learning_rates=rates)
-        prepared = prepare_join(role.tensors, arguments, optimizer=traits, data_ranks=role.data_ranks)
+        stated = combined([rank.hyperparameters for rank in (self.local.traits, *introductions)])
+        traits = self.local.traits._replace(hyperparameters=stated)
+        base = signatures_of(part for holding in holdings for part in holding.base)
+        prepared = prepare_join(role.tensors, arguments, optimizer=traits, data_ranks=role.data_ranks, base=base)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         blocks = [role.blocks for role in self._roles]
         self._routes = routes_of(blocks, self._connections.machines)

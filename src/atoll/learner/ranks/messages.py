@@ -24,6 +24,7 @@ from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
+from atoll.protocol.hyperparameters import StatedValues
 from atoll.protocol.plan import Plan
 from atoll.protocol.site_link.frames import HEADER, LinkLostError, add_header, decode_body, encode_body, read_header
 from atoll.protocol.site_link.sockets import keep_alive, tolerate_slow_reader
@@ -189,7 +190,7 @@ class Introduction(RankMessage, frozen=True):
     holding: Holding
     options: dict[str, str]
     resumed_step: int = 0
-    learning_rates: tuple[float, ...] = ()
+    hyperparameters: StatedValues = ()
 
 
 class ReplicaSamples(NamedTuple):

@@ -10,6 +10,7 @@ from functools import cache
 import numpy as np
 
 from atoll.errors import ConfigError
+from atoll.learner.ranks.base_parts import BasePart
 from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import CONSTANT, FROZEN, PARAMETER, TensorSpec
 
@@ -32,6 +33,8 @@ class Holding:
     """Its position in the script's `data_group`, and the size of that group."""
     tied: tuple[tuple[str, bool], ...] = ()
     """Each name in the script's `tied`, and whether this rank has a tensor of that name."""
+    base: tuple[BasePart, ...] = ()
+    """Samples of its frozen parameters."""
 
 
 @dataclass(frozen=True, slots=True)

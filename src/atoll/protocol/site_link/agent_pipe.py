@@ -3,8 +3,10 @@
 from dataclasses import dataclass, field
 from typing import Any, get_args
 
+from atoll.protocol.base_model import Signatures
 from atoll.protocol.codec import Kinds
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.hyperparameters import StatedValues
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
@@ -52,7 +54,8 @@ class Setup:
     """PID of `atoll run --when-idle`. The agent may outlive its learner, but ends with this process."""
     protocol: int = 0
     """Protocol version that a test makes the agent claim, or 0 for the real one."""
-    learning_rates: tuple[float, ...] = ()
+    hyperparameters: StatedValues = ()
+    base: Signatures = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -121,7 +121,7 @@ class Reopening:
             checkpoints=(first_checkpoint,),
             rollbacks=0,
         )
-        return [FleetLine(self._now_ns, data=self._state.fleet.data), reopened]
+        return [FleetLine(self._now_ns, data=self._state.fleet.data, base=self._state.fleet.base), reopened]
 
     def _stage_line(self, event: str, plan: Plan) -> StageLine:
         progress = min(1.0, self.position.progress_under(plan))

@@ -37,7 +37,6 @@ class Review(msgspec.Struct, frozen=True):
 class _Answer(msgspec.Struct, frozen=True):
     review: str
     proposal: Proposal
-    learning_rates: tuple[float, ...] = ()
 
 
 def open_review(run: Location, review: Review) -> None:
@@ -92,25 +91,14 @@ def _question_file(run: Location, review: Review) -> Location:
     return run / REVIEW_FOLDER / f"{review.name}{QUESTION_SUFFIX}"
 
 
-def store_proposal(
-    run: Location, review: Review, learner: str, proposal: Proposal, learning_rates: tuple[float, ...] = ()
-) -> None:
+def store_proposal(run: Location, review: Review, learner: str, proposal: Proposal) -> None:
     """Store a learner's answer, in place of its earlier one. Raises OSError."""
-    answer = _Answer(review.name, proposal, learning_rates)
+    answer = _Answer(review.name, proposal)
     write_atomic(run / REVIEW_FOLDER / f"{learner}{PROPOSAL_SUFFIX}", msgspec.json.encode(answer))
 
 
 def read_proposals(run: Location, review: Review) -> dict[str, Proposal]:
     """Return the answers to a review so far, by learner. Raises OSError."""
-    return {learner: answer.proposal for learner, answer in _read_answers(run, review).items()}
-
-
-def read_learning_rates(run: Location, review: Review) -> dict[str, tuple[float, ...]]:
-    """Return the rates in the configs of the learners that have answered, by learner. Raises OSError."""
-    return {learner: answer.learning_rates for learner, answer in _read_answers(run, review).items()}
-
-
-def _read_answers(run: Location, review: Review) -> dict[str, _Answer]:
     answers = {}
     with contextlib.suppress(FileNotFoundError):  # Another command has ended the review.
         for file in (run / REVIEW_FOLDER).iterdir():
@@ -118,5 +106,5 @@ def _read_answers(run: Location, review: Review) -> dict[str, _Answer]:
                 with contextlib.suppress(msgspec.DecodeError):
                     answer = read_json(file, _Answer, FILE_BYTES_MAX)
                     if answer.review == review.name:
-                        answers[file.name.removesuffix(PROPOSAL_SUFFIX)] = answer
+                        answers[file.name.removesuffix(PROPOSAL_SUFFIX)] = answer.proposal
     return dict(sorted(answers.items()))

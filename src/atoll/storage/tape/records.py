@@ -14,6 +14,7 @@ from math import sqrt
 from typing import NamedTuple
 
 from atoll.method.bands import FIRST_ROWS
+from atoll.protocol.base_model import Signature
 from atoll.protocol.data_messages import Piece
 from atoll.protocol.messages import ContributionId, Delay, Draw, SessionId, Version
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
@@ -190,8 +191,8 @@ class FleetLine:
     """The learner that has supplied version 0, if its weights are known to be random."""
     sites: int = 0
     """The number of sites that divide the recipe's batch or its epochs; 0: the plan's."""
-    base_checksums: tuple[float, ...] = ()
-    """The first `Report.frozen` of this stage, with which all later ones must agree."""
+    base: tuple[Signature, ...] = ()
+    """The frozen parameters that every site must bring. The first site that offers one decides it."""
 
     @property
     def private(self) -> bool:
@@ -199,8 +200,8 @@ class FleetLine:
         return self.data in (DataKind.PRIVATE, DataKind.WEIGHTED)
 
     def without_batch(self) -> FleetLine:
-        """Return the fleet at the beginning of a stage, whose learners set the run's batch and its base anew."""
-        return replace(self, batch_tokens=0.0, is_measured=False, sites=0, base_checksums=())
+        """Return the fleet at the beginning of a stage, whose learners set the run's batch anew."""
+        return replace(self, batch_tokens=0.0, is_measured=False, sites=0)
 
 
 NO_FLEET = FleetLine(0)

@@ -444,7 +444,9 @@ class Syncer:
         """Send a learner that has connected the run's settings, and all state that it may have missed."""
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
+        member.setup.hyperparameters = hello.hyperparameters
         member.setup.recipe = hello.recipe
+        self._fleet.record_base(hello.base)
         self._follow_fleet(member)
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
             member.warnings.announced_changes = changes_for(self._ctx, member)

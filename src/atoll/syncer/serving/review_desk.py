@@ -30,7 +30,7 @@ class ReviewDesk:
         self._options = options
         self._first_seen_ns = first_seen_ns
         self._review: Review | None = None
-        self._stored: dict[str, tuple[Proposal, tuple[float, ...]]] = {}
+        self._stored: dict[str, Proposal] = {}
 
     @property
     def recipe_options(self) -> RecipeOptions:
@@ -66,9 +66,8 @@ class ReviewDesk:
         if is_share_outdated(self.recipe_options, hello.recipe.declared):
             return Refuse(RefusalKind.OTHER_PLAN, OUTDATED_SHARE)
         has_room = hello.name in self._stored or len(self._stored) < LEARNERS_MAX
-        answer = (hello.proposal, hello.learning_rates)
-        if has_room and self._stored.get(hello.name) != answer:
+        if has_room and self._stored.get(hello.name) != hello.proposal:
             with suppress(OSError):  # The site asks again in a second.
-                await asyncio.to_thread(store_proposal, self._run, review, hello.name, *answer)
-                self._stored[hello.name] = answer
+                await asyncio.to_thread(store_proposal, self._run, review, hello.name, hello.proposal)
+                self._stored[hello.name] = hello.proposal
         return WAIT

@@ -13,7 +13,6 @@ import atoll
 from atoll.errors import RunError
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks import diagnostics
-from atoll.learner.pytorch.checks.checksums import FrozenChecksums
 from atoll.protocol.messages import Counters, Report
 from atoll.tensors.layout import make_layout
 from tests.support.real_runs import address_of
@@ -21,8 +20,6 @@ from tests.support.real_runs import address_of
 METHODS = (
     "diagnostics.ModelMonitor.__init__",
     "diagnostics.ModelMonitor.after_step",
-    "diagnostics.FrozenChecksums.__init__",
-    "diagnostics.FrozenChecksums.after_step",
     "diagnostics.OptimizerWeights.__init__",
     "diagnostics.OptimizerWeights.after_step",
     "undone_updates.UndoneUpdates.before_update",
@@ -46,15 +43,6 @@ def test_check_that_crashes__is_switched_off_with_one_warning(method: str, caplo
     assert "training continues (NotImplementedError: aten::view" in warning
     assert write.call_count == 3
     assert not backend.model._forward_pre_hooks
-
-
-def test_frozen_weights_of_a_quantizing_library__are_not_sampled() -> None:
-    class Quantized(torch.Tensor):
-        view = reshape = take = None
-
-    model = nn.Linear(2, 2)
-    model.weight = nn.Parameter(model.weight.detach().as_subclass(Quantized), requires_grad=False)
-    assert FrozenChecksums(model).checksums == ()
 
 
 def test_join__reads_the_first_parameters_back__and_needs_no_calls_of_linux(start, monkeypatch) -> None:

@@ -10,7 +10,6 @@ from torch import Tensor
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.checks.checksums import FrozenChecksums
 from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.checks.first_batches import FirstBatches
 from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
@@ -63,11 +62,7 @@ class Diagnostics:
         model = backend.model
         self._may_sample = leads and backend.reads_without_waiting
         steps_model_weights = self._may_sample and not backend.tensors.has_masters
-        exchanged = (backend.tensors.tensor(spec.name) for fragment in layout.fragments for spec in fragment.tensors)
         self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
-        self._frozen = Guarded(
-            "different frozen weights", lambda: FrozenChecksums(model, exchanged), enabled=self._may_sample
-        )
         self._optimizer = Guarded(
             "weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=steps_model_weights
         )
@@ -86,7 +81,6 @@ class Diagnostics:
 
     def after_optimizer_step(self, step: int, progress: float) -> None:
         """Run the checks of an optimizer step."""
-        self._frozen(FrozenChecksums.after_step)
         self._optimizer(OptimizerWeights.after_step)
         self._monitor(lambda check: check.after_step(step))
         self._copies(lambda check: check.after_step(step, progress))
@@ -100,14 +94,12 @@ class Diagnostics:
         self._optimizer(OptimizerWeights.after_update)
 
     def add_to(self, report: Report) -> Report:
-        """Return the report with the checksums that the syncer compares between learners."""
-        frozen = self._frozen(lambda check: check.checksums)
+        """Return the report with the checksum that the syncer compares between learners."""
         batches = self._batches(FirstBatches.checksum)
-        return replace(report, frozen=frozen or (), first_batches=batches or 0)
+        return replace(report, first_batches=batches or 0)
 
     def close(self) -> None:
         """Remove all hooks from the model."""
         self._monitor.close()
-        self._frozen.close()
         self._copies.close()
         self._batches.close()

@@ -5,10 +5,8 @@ an edited config would have no effect at a site that resumes, but full effect at
 stage, the checkpoint wins, so that a restart keeps changes such as the cuts of `ReduceLROnPlateau`.
 """
 
-import math
 import re
 from collections.abc import Mapping, Sequence
-from numbers import Real
 from typing import Any
 
 import torch
@@ -16,50 +14,15 @@ import torch
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped, with_hooks
 from atoll.learner.pytorch.optim.state_origin import CurrentStage, StateOrigin, read_origin
-from atoll.protocol.messages import GROUPS_MAX
 
 HYPERPARAMETERS = re.compile(
     r"(\w+_)?(lr|momentum|decay|wd)|(lr|wd)_(mult|scale)|betas|beta\d|eps|alpha|dampening|nesterov"
     r"|ns_(steps|coefficients)"
 )
 """Keys of a parameter group that a config sets. Some optimizers keep their state under other keys."""
-BASE_RATE_KEYS = ("max_lr", "initial_lr", "lr")
-"""Keys that may hold a group's configured rate, best first. A scheduler overwrites "lr", and keeps another."""
 
 
-def configured_learning_rates(optimizers: Sequence[Any]) -> tuple[float, ...]:
-    """Return the distinct rates of the script's config in ascending order, or none if a checkpoint may hide them."""
-    loads = _recorded_loads() or {}
-    groups = []
-    for optimizer in with_hooks(optimizers):
-        if optimizer in loads:
-            before, _ = loads[optimizer]
-            if _has_peak_rate(optimizer.param_groups) and not _has_peak_rate(before):
-                return ()  # The config's rate is in a scheduler that was built after the load.
-            groups += before
-        elif optimizer.state:
-            return ()
-        else:
-            groups += optimizer.param_groups
-    rates = {rate for rate in map(_base_rate, groups) if 0 < rate < math.inf}
-    return tuple(sorted(rates)[-GROUPS_MAX:])
-
-
-def _has_peak_rate(groups: Sequence[Mapping[str, Any]]) -> bool:
-    return any("max_lr" in group for group in groups)
-
-
-def _base_rate(group: Mapping[str, Any]) -> float:
-    """Return a group's rate before any schedule; 0 if it has none."""
-    for key in BASE_RATE_KEYS:
-        rate = group.get(key)
-        is_scalar_tensor = isinstance(rate, torch.Tensor) and rate.numel() == 1 and not rate.is_meta
-        if is_scalar_tensor or isinstance(rate, Real):
-            return float(group[key])
-    return 0.0
-
-
-def _recorded_loads() -> Mapping[Any, tuple[Any, Any]] | None:
+def recorded_loads() -> Mapping[Any, tuple[Any, Any]] | None:
     """Return the values of each object before and after its loads, if launcher/hook/sitecustomize.py records them."""
     return getattr(torch.optim.Optimizer, "_atoll_loads", None)
 
@@ -75,7 +38,7 @@ class ConfigValues:
     def __init__(self, optimizers: Sequence[Any], stage: CurrentStage) -> None:
         hooked = with_hooks(optimizers)
         self._stage = stage
-        self._loads = _recorded_loads()
+        self._loads = recorded_loads()
         groups = [group for optimizer in hooked for group in optimizer.param_groups]
         self._config_wins = self._is_outdated(read_origin(groups))
         """Whether the last checkpoint that was loaded is outdated."""
@@ -122,14 +85,15 @@ class ConfigValues:
             hook.remove()
 
 
-def _hyperparameters_in(group: Mapping[str, Any]) -> dict[str, Any]:
+def hyperparameters_in(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of a parameter group that a config sets."""
     return {key: value for key, value in group.items() if HYPERPARAMETERS.fullmatch(str(key))}
 
 
 def _restore_group(group: dict[str, Any], configured: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Put the config's values back, except where the script has set another one since the load."""
     # Values are compared by identity, because the script may have set an equal one.
-    values = _hyperparameters_in(configured)
+    values = hyperparameters_in(configured)
     if "initial_lr" in loaded and "lr" in values:
         values.setdefault("initial_lr", values["lr"])
     for key, value in values.items():
@@ -147,4 +111,4 @@ def _with_present_values(optimizer: Any, state: dict[str, Any]) -> dict[str, Any
     if len(state["param_groups"]) != len(optimizer.param_groups):
         return state  # PyTorch reports that.
     pairs = zip(state["param_groups"], optimizer.param_groups, strict=True)
-    return state | {"param_groups": [saved | _hyperparameters_in(group) for saved, group in pairs]}
+    return state | {"param_groups": [saved | hyperparameters_in(group) for saved, group in pairs]}

@@ -53,6 +53,11 @@ class ScalerSkips:
 
         optimizer.step = step
 
+    @property
+    def has_scaler(self) -> bool:
+        """Whether a scaler has handled this batch's step."""
+        return self._was_scaled
+
     def before_scaled_step(self, optimizer: Any) -> None:
         if unwrapped(optimizer) in self._optimizers:
             self._was_scaled = True

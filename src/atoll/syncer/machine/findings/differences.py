@@ -1,6 +1,6 @@
-"""Reports sites that keep differing in their data or their hyperparameters.
+"""Reports sites that keep differing in their data.
 
-Both may differ for a while, because a user changes them by restarting one site after the other.
+It may differ for a while, because a user changes it by restarting one site after the other.
 """
 
 from collections import defaultdict
@@ -9,7 +9,6 @@ from collections.abc import Hashable
 from atoll.protocol.messages import Report
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.findings.hyperparameters import Hyperparameters
 from atoll.syncer.machine.learners.members import Member, Roster
 
 WINDOW_ROUNDS = 2
@@ -27,7 +26,6 @@ class Differences:
         self._window: int | None = None
         self._data_windows = 0
         """Number of windows in a row in which the data has differed."""
-        self._hyperparameters = Hyperparameters()
 
     def record_report(self, member: Member, report: Report, newest_slot: int) -> None:
         """Record a learner's hyperparameters. If a new window has begun, first evaluate the one that has ended."""
@@ -36,14 +34,7 @@ class Differences:
             self._window = window
         if window != self._window:
             self._compare_data()
-            self._compare_hyperparameters()
             self._window = window
-        self._hyperparameters.record(member.session.name, report)
-
-    def _compare_hyperparameters(self) -> None:
-        ready = {member.session.name for member in self._roster.ready()}
-        for kind, problem in self._hyperparameters.end_window(ready).items():
-            self._ctx.set_problem(kind, problem)
 
     def _compare_data(self) -> None:
         """Warn once the learners have read different data for DATA_WINDOWS windows in a row."""

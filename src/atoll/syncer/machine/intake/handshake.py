@@ -1,5 +1,6 @@
 """Decides who may join."""
 
+from atoll.protocol.base_model import base_conflict
 from atoll.protocol.messages import RUN_OVER, Hello, RefusalKind, Refuse, SessionId
 from atoll.protocol.versions import protocol_fault
 from atoll.storage.migrations.fabric_names import without_fabric_prefix
@@ -76,4 +77,6 @@ class Handshake:
             return Refuse(RefusalKind.NAME, f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:
             return Refuse(RefusalKind.SETTINGS, f"the syncer already has {self.learners_max} learners, its limit")
+        if conflict := base_conflict(self._ctx.fleet.base, hello.base):
+            return Refuse(RefusalKind.LAYOUT, conflict)
         return self._recipes.refusal(hello)

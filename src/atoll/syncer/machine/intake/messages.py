@@ -92,7 +92,7 @@ class TrainingMessages:
         if fault is not None:
             return fault
         has_usable_data = self._check_data_kind(member, report.counters) and self._check_batches(member, report)
-        if has_usable_data and self._check_base(member, report):
+        if has_usable_data:
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
@@ -196,15 +196,6 @@ class TrainingMessages:
             reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}")
             self._refuse_data(member, reason, describe_same_batches(member.session.name, f"learner {original}"))
         return original is None
-
-    def _check_base(self, member: Member, report: Report) -> bool:
-        """Return whether a learner has the run's frozen base model, if there is one. If not, stop it."""
-        if not report.frozen or self._fleet.has_same_base(report.frozen):
-            return True
-        reason = Reason(ReasonCode.OTHER_BASE)
-        text = f"learner {member.session.name} has other frozen parameters than the run has trained with"
-        self._refuse_data(member, reason, f"{text}, so its work does not fit; {reason.code.remedy}")
-        return False
 
     def _refuse_data(self, member: Member, reason: Reason, text: str) -> None:
         self._ctx.notice(text)

@@ -7,10 +7,9 @@ If the plan has a batch, the run's batch is at most an equal share of that.
 
 from collections.abc import Sequence
 from dataclasses import replace
-from math import isfinite
 
 from atoll.method.token_units import UNITS_FACTOR, UNITS_REMEDY, units_problem
-from atoll.policy.notice_rules import frozen_weights_differ
+from atoll.protocol.base_model import Signatures, with_new_names
 from atoll.protocol.messages import Advice, Counters
 from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.records import FleetLine
@@ -47,11 +46,13 @@ class Fleet:
         self._ctx.fleet = fleet
         self._measured_tokens = fleet.batch_tokens
 
-    def has_same_base(self, checksums: tuple[float, ...]) -> bool:
-        """Return whether a learner's frozen base model is the run's. The first learner that reports one sets it."""
-        if not self._ctx.fleet.base_checksums and all(map(isfinite, checksums)):
-            self._change(replace(self._ctx.fleet, base_checksums=checksums))
-        return not frozen_weights_differ(checksums, self._ctx.fleet.base_checksums)
+    def record_base(self, offered: Signatures) -> None:
+        """Hold later sites to the frozen parameters of this one, except for those that the run exchanges."""
+        if not offered:
+            return
+        exchanged = {name for spec in self._ctx.layout.tensors() for name in (spec.name, *spec.aliases)}
+        base = tuple(signature for signature in offered if signature.name not in exchanged)
+        self._change(replace(self._ctx.fleet, base=with_new_names(self._ctx.fleet.base, base)))
 
     def check_data_kind(self, name: str, counters: Counters) -> str | None:
         """Return why a learner's kind of data does not fit the run, if so. The first learner that trains sets it.

@@ -1,59 +1,22 @@
-"""What a site reports of its optimizers, and which of Atoll's changes apply to them."""
+"""Which of Atoll's changes apply to a site's optimizers."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 
-from atoll.learner.pytorch.optim.decay import DecayReader, is_decoupled
+from atoll.learner.pytorch.optim.decay import is_decoupled
 from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, traits_of
-from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.method.translation import Translation
-from atoll.protocol.messages import Counters, Report
-from tests.support.wire import samples
 
 MODEL = torch.nn.Linear(2, 2)
 FLAG = "decoupled_weight_decay"
 
 
-def reported(optimizer: Any) -> dict[str, dict[str, Any]]:
-    """Return the values as they arrive at the syncer."""
-    names = DecayReader([optimizer], MODEL.named_parameters()).names
-    report = ScriptValues([optimizer], names).add_to(Report(Counters()))
-    return {group: dict(values) for group, values in samples.decode("Report", samples.encode(report)).hyperparameters}
-
-
 def groups(**extra: Any) -> list[dict[str, Any]]:
     return [{"params": [MODEL.weight], **extra}, {"params": [MODEL.bias], "weight_decay": 0}]
-
-
-def test_sites_agree__whatever_their_kernels_and_the_order_of_their_groups() -> None:
-    usual = reported(torch.optim.AdamW(groups()))
-    assert usual == reported(torch.optim.AdamW(groups(step=7, is_expert_parallel=True)[::-1], foreach=True))
-    assert (usual["weight"]["weight_decay"], usual["bias"]["weight_decay"]) == (0.01, 0)
-    assert {"optimizer": "Adam", "lr": 1e-3, "betas[1]": 0.999, "eps": 1e-8}.items() <= usual["weight"].items()
-
-
-def test_any_value_in_a_group__fits_the_wire() -> None:
-    odd = {"max": float("inf"), "low": -1, "fn": print, "x" * 99: "a\nb" * 99, "many": tuple(range(99))}
-    odd = {"half": np.float32(0.5), "complex": torch.tensor(1j), **odd}
-    values = reported(torch.optim.SGD(groups(**odd)))["weight"]
-    assert (values["max"], values["low"], values["half"]) == ("inf", -1, 0.5)
-    assert "fn" not in values
-
-
-def test_a_value_that_has_moved__is_the_optimizers_state__unless_schedules_change_it() -> None:
-    optimizer = torch.optim.SGD(groups(d_max=0.1))
-    values = ScriptValues([optimizer], DecayReader([optimizer], MODEL.named_parameters()).names)
-    keys = []
-    for value in (0.1, 0.2, 0.2, 0.1):
-        optimizer.param_groups[0].update(d_max=value, lr=value)
-        weight = dict(values.add_to(Report(Counters())).hyperparameters)["weight"]
-        keys.append(dict(weight).keys() & {"d_max", "lr"})
-    assert keys == [{"d_max", "lr"}, {"lr"}, {"lr"}, {"lr"}]
 
 
 class MuonAdamW(torch.optim.Optimizer):

@@ -1,0 +1,89 @@
+"""Reads the hyperparameters that the script's config states, which the run compares between sites."""
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from numbers import Real
+from typing import Any
+
+from torch import Tensor
+
+from atoll.common.limits import WORD_LENGTH_MAX
+from atoll.learner.pytorch.optim.config_values import hyperparameters_in, recorded_loads
+from atoll.learner.pytorch.optim.optimizers import with_hooks
+from atoll.learner.pytorch.optim.state_origin import read_origin
+from atoll.protocol.hyperparameters import LEARNING_RATE, StatedValues, stated_values
+from atoll.protocol.validation import one_line
+
+Group = Mapping[str, Any]
+BASE_RATE_KEYS = ("max_lr", "initial_lr", "lr")
+"""Keys that may hold a group's configured rate, best first. A scheduler overwrites "lr", and keeps another."""
+CYCLED_KEYS = ("momentum", "betas[0]")
+"""Values that a scheduler overwrites if it has put "max_momentum" into the group."""
+FAMILIES = re.compile("muon|adam|sgd|lion", re.IGNORECASE)
+"""Sites may use different implementations of these, such as AdamW and FusedAdam."""
+
+
+def read_stated_values(optimizers: Sequence[Any]) -> StatedValues:
+    """Return the values of all groups, or none if a checkpoint has replaced those of the config."""
+    pairs: list[tuple[str, float | str]] = []
+    for optimizer in with_hooks(optimizers):
+        groups = _configured_groups(optimizer)
+        if groups is None:
+            return ()
+        pairs.append(("optimizer", _family_of(optimizer)))
+        pairs += [pair for group in groups if group["params"] for pair in _values_of(group)]
+    return stated_values(pairs)
+
+
+def _configured_groups(optimizer: Any) -> Sequence[Group] | None:
+    groups: Sequence[Group] = optimizer.param_groups
+    loads = recorded_loads() or {}
+    if optimizer not in loads:
+        has_trained = optimizer.state or read_origin(groups).stage_id
+        return None if has_trained else groups
+    before: Sequence[Group] = loads[optimizer][0]
+    is_scheduler_newer = _has_peak_rate(groups) and not _has_peak_rate(before)
+    return None if is_scheduler_newer else before
+
+
+def _has_peak_rate(groups: Sequence[Group]) -> bool:
+    return any("max_lr" in group for group in groups)
+
+
+def _family_of(optimizer: Any) -> str:
+    class_names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
+    family = FAMILIES.search(class_names)
+    return _word(type(optimizer).__name__ if family is None else family[0].capitalize())
+
+
+def _values_of(group: Group) -> Iterator[tuple[str, float | str]]:
+    rates = (_number(group.get(key)) for key in BASE_RATE_KEYS)
+    rate = next((rate for rate in rates if rate is not None), 0.0)
+    if rate:  # A script that starts at 0 sets the rate in each step.
+        yield LEARNING_RATE, rate
+    scheduled = (*BASE_RATE_KEYS, *CYCLED_KEYS) if "max_momentum" in group else BASE_RATE_KEYS
+    for name, value in _scalars_in(group):
+        number = _number(value)
+        if number is not None and name not in scheduled:
+            yield _word(name), number
+
+
+def _scalars_in(group: Group) -> Iterator[tuple[str, Any]]:
+    for key, value in hyperparameters_in(group).items():
+        if isinstance(value, tuple | list):
+            yield from ((f"{key}[{index}]", part) for index, part in enumerate(value))
+        else:
+            yield key, value
+
+
+def _number(value: Any) -> float | None:
+    is_scalar = isinstance(value, Tensor) and value.numel() == 1 and not value.is_meta and not value.is_complex()
+    if not is_scalar and not isinstance(value, Real):
+        return None
+    number = float(value)
+    return number if math.isfinite(number) else None
+
+
+def _word(text: str) -> str:
+    return one_line(text)[:WORD_LENGTH_MAX]
