@@ -92,10 +92,8 @@ def test_batch_norm__the_file_is_as_good_as_the_learners__and_newcomers_of_any_w
         ends = {name: value for name, value in model.state_dict().items() if value.is_floating_point()}
         assert all(torch.equal(value, fresh.state_dict()[name]) for name, value in ends.items()), "all end as the file"
     assert (fresh[0].running_var > 0).all()
-    # Integers in the file are those of version 0, which one of the two uploaded, before they counted on.
-    assert fresh[0].num_batches_tracked in (5, 50)
-    counts = {name: int(model[0].num_batches_tracked) for name, model in learners.items()}
-    assert all(count > 50 for count in counts.values()) or fresh[0].num_batches_tracked == 5
+    counts = [int(model[0].num_batches_tracked) for model in learners.values()]
+    assert 50 < fresh[0].num_batches_tracked <= max(counts), "the file has the count of one of them"
     _audit(run)
 
 

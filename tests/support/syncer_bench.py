@@ -62,6 +62,7 @@ class Bench:
         limits = {name: kw.pop(name) for name in ("learners_max", "memory_bytes", "shards", "join") if name in kw}
         self.shards = limits.get("shards", 1)
         tensors = tuple(TensorSpec(f"t{i}", (10,), "float32") for i in range(fragments))
+        tensors += kw.pop("extra_tensors", ())
         settings = {"run_id": "r", "steps": steps, "fragments": fragments, "interval": interval, "shards": 1, **kw}
         settings.setdefault("merge", "")  # As in the simulator.
         self.config, self.plan, self.layout = decide_run(settings, Hello(PROTOCOL_VERSION, "", "first", 0, "", tensors))
@@ -156,6 +157,7 @@ class Bench:
             kw.get("c_tokens", c_steps * 100),
             kw.get("counters", self.counters(steps)),
             kw.get("size_bytes", 20),
+            constants=kw.get("constants", ()),
         )
         self.receive_from(name, message)
         return message

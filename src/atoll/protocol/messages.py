@@ -83,6 +83,14 @@ class ContributionId(NamedTuple):
     seq: int
 
 
+class ConstantPart(NamedTuple):
+    """[name, start, value]: the bytes of an integer tensor from the byte `start` on. A rank may hold only some rows."""
+
+    name: TensorName
+    start: Count
+    value: Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]
+
+
 class Progress(NamedTuple):
     """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
     fleet_per_step, checkpoint_step, accumulation, batch_divisor, must_restart, adoption_slot]
@@ -342,6 +350,8 @@ class Announce:
     """Bits per parameter to which the agent quantizes it. `size_bytes` is the size before that."""
     decay: Annotated[bytes, Meta(max_length=4 * TENSORS_MAX)] = b""
     """For each parameter of the fragment, the share that weight decay removed in these steps, as fp32. Empty: none."""
+    constants: Annotated[tuple[ConstantPart, ...], Meta(max_length=TENSORS_MAX)] = ()
+    """The integer tensors that the learner has ever changed, with their values at the capture. Only for fragment 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,7 +412,7 @@ class Welcome:
     merged: PerFragment[Merged]
     """The receiver's newest merged contribution per fragment, because it may have missed merges while offline."""
     constants: Annotated[tuple[Constant, ...], Meta(max_length=TENSORS_MAX)] = ()
-    """Integer tensors by name, for a new session. They are never merged, so these are the values of version 0."""
+    """The present values of the integer tensors by name, for a new session."""
     shards: Annotated[int, Meta(le=SHARDS_MAX)] = 1
     """Number of processes that each store and merge a part of every fragment."""
     holder: Word = ""

@@ -35,7 +35,7 @@ class LedRun(ServedRun):
         machine = self._runner.machine
         if self.opened is None or machine is None:
             return Observed(self.run_id, machines=self._options.machines)
-        layout = self.opened.layout.with_extra(machine.plan.model_settings)
+        layout = self.opened.layout.with_extra(machine.plan.model_settings).with_constants(machine.constants)
         present = replace(self.opened, config=machine.live_config, layout=layout)  # A new stage may have changed both.
         return replace(
             describe_model(self.run_id, present),

@@ -92,8 +92,8 @@ class TensorSpec:
     embedding: bool = False
     aliases: Annotated[tuple[TensorName, ...], Meta(max_length=ALIASES_MAX)] = ()
     kind: Word = PARAMETER
-    """A parameter is trained and merged. A buffer has floats, which are averaged. A constant has integers, which all
-    learners take from the run's first model."""
+    """A parameter is trained and merged. A buffer has floats, which are averaged. A constant has integers, which
+    are never merged, but copied from the learner that has changed them last."""
     value: Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)] = b""
     """Values of a constant, row-major and little-endian. They may differ between learners when they join."""
     framework: Word = PYTORCH
@@ -253,6 +253,12 @@ class Layout:
     """Tensors that no fragment holds, sorted by name."""
     extra: str = ""
     """User-defined text that must match between all learners, in addition to the tensors."""
+
+    def with_constants(self, values: Iterable[tuple[str, bytes]]) -> Layout:
+        """Return the layout with these values in place of those of version 0."""
+        by_name = dict(values)
+        constants = tuple(replace(spec, value=by_name.get(spec.name, spec.value)) for spec in self.constants)
+        return replace(self, constants=constants)
 
     def with_extra(self, extra: str) -> Layout:
         """Return the layout with another `extra`."""

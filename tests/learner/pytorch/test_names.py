@@ -6,8 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.errors import LayoutError
-from atoll.learner.pytorch.names import ModelTensors, local_names, set_constants, specs_of
+from atoll.learner.pytorch.names import ModelTensors, local_names, specs_of
 from atoll.tensors.layout import BUFFER, CONSTANT, PARAMETER, fingerprint, make_layout
 from tests.support.reference.codec import decode_fragment, encode_fragment
 
@@ -92,20 +91,14 @@ def test_tied_buffers__are_one() -> None:
     assert "b.running_mean" not in specs
 
 
-def test_constants__those_that_fit_travel__and_are_set() -> None:
+def test_constants__those_that_fit_travel() -> None:
     big = Net()
     big.register_buffer("table", torch.zeros(200_000, dtype=torch.int64))
     assert "table" not in kinds(big)
     assert "table" in local_names(big, specs_of(big))
     model = Net()
-    other = Net()
     model.ids += 7
-    values = {spec.name: spec.value for spec in specs_of(model) if spec.kind == CONSTANT}
-    set_constants(ModelTensors(other), values)
-    assert torch.equal(other.ids, model.ids)
     assert fingerprint(specs_of(model)) == fingerprint(specs_of(Net())), "models may differ in a constant"
-    with pytest.raises(LayoutError, match="constant 'ids'"):
-        set_constants(ModelTensors(other), {"ids": b"1"})
 
 
 def test_payload__parameters_round_and_buffers_do_not() -> None:

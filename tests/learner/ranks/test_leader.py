@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from atoll.common.host.memory_limits import FreeSpace
@@ -85,6 +86,7 @@ def train(
     leaves: Callable[[int, int], bool] = lambda rank, steps: False,
     ranks: dict[int, Any] | None = None,
     reason: Reason = LEFT,
+    prepare: Change = lambda rank, model: None,
 ) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
     gathered = [b""] * RANKS
@@ -100,6 +102,7 @@ def train(
     def work(number: int) -> Any:
         connections[number] = Connections(number, partial(all_gather, number), str(number // MACHINE_RANKS))
         model = nn.ParameterList(weight() for _ in range(4))
+        prepare(number, model)
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
         arguments = JoinArguments(address, "a", resumed_step=number)
         rank = (FollowerRank if number else LeaderRank)(create, arguments, connections[number])
@@ -139,6 +142,23 @@ def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str
         assert set(frames[:-1]) == {1}
         assert torch.equal(values, results[0][0])
     assert sum(bool(line["merged"]) for line in tape_lines(tmp_path / "run", "slotline")) >= 4
+
+
+def test_integer_buffers__reach_the_model_file_from_any_rank__and_the_lowest_replica_wins(address, tmp_path) -> None:
+    def add_buffers(rank: int, model: nn.ParameterList) -> None:
+        model.register_buffer("everywhere", torch.tensor(0))
+        if rank == RANKS - 1:
+            model.register_buffer("last_stage", torch.tensor(False))
+
+    def change(rank: int, model: nn.ParameterList) -> None:
+        add_a_little(rank, model)
+        for buffer in model.buffers():
+            buffer.fill_(rank + 5)
+
+    train(address, change, prepare=add_buffers)
+    file = tmp_path / "run/model/model.safetensors"
+    wait_for(file.exists, "the model file")
+    assert (load_file(file)["everywhere"].item(), load_file(file)["last_stage"].item()) == (5, True)
 
 
 def test_a_rank_fails_in_its_script__the_learner_leaves_while_rank_0_hangs(address: str, tmp_path) -> None:

@@ -78,7 +78,9 @@ EXAMPLES: tuple[Any, ...] = (
     ),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (("train/grad_norm", 1.5),)),
     core.Heartbeat(41, True, 10**9),
-    core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
+    core.Announce(
+        7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4), (core.ConstantPart("steps", 0, bytes(8)),)
+    ),
     core.Declare(),
     core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS, read=(PIECE,)),
     core.Welcome(

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction
+from atoll.protocol.messages import ConstantPart
 
 
 class Completion(Protocol):
@@ -46,6 +47,10 @@ class PendingCopy:
 
 
 DONE = PendingCopy(None, lambda: None)
+PendingConstants = Callable[[], tuple[ConstantPart, ...]]
+"""Waits, on any thread, for the changed integer tensors, which may still be on their way from a device."""
+CONSTANTS_FRAGMENT = 0
+"""The fragment with whose contributions they travel."""
 
 
 class CopyQueue:
@@ -92,9 +97,20 @@ class ActionExecutor:
         begin: Starts an action on the model.
         timers: Receives the time that the training thread spends.
         async_copies: Captures and updates run beside training until they are ended. Otherwise `start` completes them.
+        read_constants: Starts reading the integer tensors, if the model has any.
     """
 
-    def __init__(self, begin: Callable[[ModelAction], PendingCopy], timers: Timers, *, async_copies: bool) -> None:
+    def __init__(
+        self,
+        begin: Callable[[ModelAction], PendingCopy],
+        timers: Timers,
+        *,
+        async_copies: bool,
+        read_constants: Callable[[], PendingConstants] = lambda: tuple,
+    ) -> None:
+        self.changed_constants: PendingConstants = tuple
+        """Returns them as they were at the newest capture of CONSTANTS_FRAGMENT."""
+        self._read_constants = read_constants
         self.async_copies = async_copies
         self.captures = CopyQueue()
         self.updates = CopyQueue()
@@ -110,6 +126,8 @@ class ActionExecutor:
             return
         reads_model = isinstance(action, Capture | CaptureSeed | CopyOut)
         with self._timers.timed("capture" if reads_model else "apply"):
+            if isinstance(action, Capture) and action.announce.fragment == CONSTANTS_FRAGMENT:
+                self.changed_constants = self._read_constants()
             copy = self._begin(action)
             if self.async_copies and isinstance(action, Capture):
                 self.captures.add(action.announce.fragment, copy)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Protocol, assert_never, cast
 
 from atoll.learner.data.rank_data import RankData
-from atoll.learner.exchange.action_executor import ActionExecutor
+from atoll.learner.exchange.action_executor import CONSTANTS_FRAGMENT, ActionExecutor
 from atoll.learner.machine.events import (
     ApplyUpdate,
     Capture,
@@ -222,6 +222,8 @@ class LearnerCore:
         if isinstance(message, Report | Announce | Leave):
             counters = replace(message.counters, private=usage.is_private, data_weight=usage.weight)
             message = replace(message, counters=counters)
+        if isinstance(message, Announce) and message.fragment == CONSTANTS_FRAGMENT:
+            message = replace(message, constants=self.executor.changed_constants())
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self.host.timings())
         if isinstance(message, Leave) and self._data.files is not None:

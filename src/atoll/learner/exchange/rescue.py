@@ -4,7 +4,6 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +27,7 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
     `length_option` is the option of `atoll run` for the rest of the run, such as "--steps 400".
     """
     name = f"{connection.settings.run_id}-{session.name}-{session.generation:x}.safetensors"
-    layout = _layout_with_run_constants(connection)
+    layout = connection.layout.with_constants(connection.welcome.constants)
     failures = []
     for folder in _folders():
         try:
@@ -39,13 +38,6 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
         command = f"atoll run --init {shlex.quote(str(saved))} {length_option} {command_of(sys.orig_argv[1:])}"
         return f"its model is saved; if the run is lost, unset ATOLL_JOIN and continue with: {command}"
     return failures[0]
-
-
-def _layout_with_run_constants(connection: Connection) -> Layout:
-    """Return the layout, with the script's initial values of integer tensors replaced by the run's values."""
-    values = dict(connection.welcome.constants)
-    specs = tuple(replace(spec, value=values.get(spec.name, spec.value)) for spec in connection.layout.constants)
-    return replace(connection.layout, constants=specs)
 
 
 def command_of(argv: list[str]) -> str:

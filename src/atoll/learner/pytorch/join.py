@@ -245,7 +245,8 @@ def _attach(local: LocalModel, role: Role, connection: Connection, timers: Timer
     local.attach(
         share, connection.settings, connection.welcome.plan, connection.client.memory, constants, leads=True, alone=True
     )
-    return ActionExecutor(local.begin, timers, async_copies=local.backend.gpu_copies is not None)
+    has_gpu_copies = local.backend.gpu_copies is not None
+    return ActionExecutor(local.begin, timers, async_copies=has_gpu_copies, read_constants=local.read_constants)
 
 
 def _check_not_joined(model: nn.Module) -> None:

@@ -12,17 +12,17 @@ from torch import Tensor
 
 from atoll.common.worker_state import Place
 from atoll.errors import ConfigError
-from atoll.learner.exchange.action_executor import DONE, PendingCopy
+from atoll.learner.exchange.action_executor import DONE, PendingConstants, PendingCopy
 from atoll.learner.exchange.model_fragments import ModelFragments
 from atoll.learner.machine.events import ApplyUpdate, CaptureSeed, ModelAction, Revert
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import warn_of_local_state
 from atoll.learner.pytorch.checks.base_samples import sample_base
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
+from atoll.learner.pytorch.constants import Constants, HeldConstant
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.names import set_constants
 from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
 from atoll.learner.pytorch.parallel.parallelism import batch_peers
@@ -33,6 +33,7 @@ from atoll.learner.ranks.replica_copies import fragments_of_rank
 from atoll.learner.ranks.shared_buffers import ReplicaLinks
 from atoll.learner.ranks.union import KEEP_NAMES, Holding
 from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import ConstantPart
 from atoll.protocol.plan import Plan
 from atoll.protocol.site_link.shared_memory import SharedMemory
 from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
@@ -130,7 +131,7 @@ class LocalModel:
             self.fragments = ModelFragments(backend, share.whole, payload, direct, fast)
         else:
             self.fragments = fragments_of_rank(backend, share, settings, memory, replicas, fast)
-        set_constants(backend.tensors, dict(self._own_constants(share.whole, constants)))
+        self._constants = Constants(backend.tensors, list(self._own_constants(share.whole, constants)))
         self._layout = self._local_layout(share.whole)
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
 
@@ -165,7 +166,7 @@ class LocalModel:
             found[names[whole.name]].append(own)
         return found
 
-    def _own_constants(self, layout: Layout, constants: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
+    def _own_constants(self, layout: Layout, constants: Mapping[str, bytes]) -> Iterator[HeldConstant]:
         """Yield the local name and the bytes of each integer tensor.
 
         For stacked experts, yield only this rank's rows.
@@ -174,7 +175,12 @@ class LocalModel:
         for name, value in constants.items():
             for own in local_specs.get(name, ()):
                 rank, ranks = self.backend.tensors.names.stack_of(own.name)
-                yield own.name, value[rank * len(value) // ranks : (rank + 1) * len(value) // ranks]
+                start, stop = (index * len(value) // ranks for index in (rank, rank + 1))
+                yield HeldConstant(own.name, ConstantPart(name, start, value[start:stop]))
+
+    def read_constants(self) -> PendingConstants:
+        """Start reading the integer tensors that this rank has changed."""
+        return self._constants.read_changes()
 
     def _local_layout(self, layout: Layout) -> Layout:
         """Return a layout in which each fragment lists the local tensors that its update changes.

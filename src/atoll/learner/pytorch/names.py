@@ -2,7 +2,7 @@
 
 Names are those of the plain model; prefixes of wrappers are removed. Compiled, data-parallel and plain learners can
 therefore train one model, and its file loads into any of them. Trainable parameters take part, and so do buffers that a
-`state_dict` contains: floating-point buffers are averaged, integers keep their values of version 0 (R29). Frozen
+`state_dict` contains: floating-point buffers are averaged, and integers are copied (constants.py). Frozen
 parameters can be offered to the run (frozen.py). Everything else remains local to each learner.
 """
 
@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from atoll.errors import LayoutError
 from atoll.learner.options import shares_buffer
 from atoll.tensors.layout import (
     BUFFER,
@@ -335,13 +334,3 @@ class ModelTensors(Mapping[str, Tensor]):
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
-
-
-def set_constants(tensors: Mapping[str, Tensor], values: Mapping[str, bytes]) -> None:
-    """Write integer tensors in place. Raises LayoutError if a value does not fit."""
-    for name, value in values.items():
-        tensor = tensors.get(name)
-        if tensor is None or len(value) != tensor.nbytes:
-            raise LayoutError(f"constant {name!r} of the run does not fit the model; join with the run's model")
-        with torch.no_grad():
-            tensor.copy_(torch.frombuffer(bytearray(value), dtype=tensor.dtype).view(tensor.shape))

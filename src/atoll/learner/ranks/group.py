@@ -189,12 +189,13 @@ def check_same_skips(skipped_by_rank: Iterable[bool]) -> None:
 
 
 def _combine_captures(reports: Sequence[CaptureStored]) -> CaptureStored:
-    """Return one of each group of identical samples."""
+    """Return one of each group of identical samples, and the first rank's values of each integer tensor."""
     distinct: dict[bytes, ReplicaSamples] = {}
     for report in reports:
         for samples in report.samples:
             distinct.setdefault(samples.changes, samples)
-    return CaptureStored(list(distinct.values()))
+    parts = {(part.name, part.start): part for report in reversed(reports) for part in report.constants}
+    return CaptureStored(list(distinct.values()), tuple(parts.values()))
 
 
 def _shortest_timeout_s(answers: Sequence[RankStep | StillWaiting]) -> float | None:

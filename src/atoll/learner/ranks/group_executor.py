@@ -13,12 +13,13 @@ from atoll.learner.exchange.action_executor import DONE, ActionExecutor, Pending
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction
 from atoll.learner.ranks.block_copies import TransferEvent
-from atoll.learner.ranks.group import RankGroup
+from atoll.learner.ranks.group import RankGroup, combine
 from atoll.learner.ranks.messages import LONG_WAIT_S, CaptureStored, EndUpdates, ReportUpdates, Turn
 from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import HAS_LEFT, Order, RankExecutor, WaitForCapture
 from atoll.learner.ranks.replica_check import check_replicas
 from atoll.learner.ranks.shared_buffers import ReplicaLinks
+from atoll.protocol.messages import ConstantPart
 from atoll.tensors.bits import PLAIN
 
 
@@ -36,7 +37,8 @@ class GroupExecutor(ActionExecutor):
     def __init__(
         self, group: RankGroup, background: RankGroup, local: RankModel, replicas: ReplicaLinks | None, timers: Timers
     ) -> None:
-        super().__init__(self._collect, timers, async_copies=True)
+        super().__init__(self._collect, timers, async_copies=True, read_constants=lambda: self._stored_constants)
+        self._constants: tuple[ConstantPart, ...] = ()
         self.own = RankExecutor(local, 0, replicas, timers, self._collect_when_stored)
         self.is_quantized = False
         """Whether the newest contribution is quantized."""
@@ -125,6 +127,11 @@ class GroupExecutor(ActionExecutor):
         own = wait_for_own()
         others = self._wait_for_others()
         check_replicas([*own.samples, *others.samples])
+        self._constants = combine([own, others]).constants or self._constants
+
+    def _stored_constants(self) -> tuple[ConstantPart, ...]:
+        """Return the changed integer tensors of all ranks. A capture is announced only after all have stored it."""
+        return self._constants
 
     def _wait_for_others(self) -> CaptureStored:
         while True:

@@ -25,6 +25,7 @@ from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
 from atoll.protocol.hyperparameters import StatedValues
+from atoll.protocol.messages import ConstantPart
 from atoll.protocol.plan import Plan
 from atoll.protocol.site_link.frames import HEADER, LinkLostError, add_header, decode_body, encode_body, read_header
 from atoll.protocol.site_link.sockets import keep_alive, tolerate_slow_reader
@@ -205,6 +206,7 @@ class CaptureStored(RankMessage, frozen=True):
     """One rank, or several, have put their blocks of the oldest unreported capture into the agent's memory."""
 
     samples: list[ReplicaSamples]
+    constants: tuple[ConstantPart, ...] = ()
 
 
 class UpdatesReady(RankMessage, frozen=True):

@@ -7,7 +7,7 @@ import numpy as np
 
 from atoll.learner.arguments import OptimizerTraits
 from atoll.learner.backend import ModelBackend
-from atoll.learner.exchange.action_executor import PendingCopy
+from atoll.learner.exchange.action_executor import PendingConstants, PendingCopy
 from atoll.learner.machine.events import ModelAction
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
@@ -55,6 +55,9 @@ class RankModel(Protocol):
 
         An update begins on any thread and at any time, so only its end may access the model.
         """
+
+    def read_constants(self) -> PendingConstants:
+        """Start reading the integer tensors that this rank has changed."""
 
     def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
         """Start copying up to `count` values of each of these blocks, always from the same positions."""

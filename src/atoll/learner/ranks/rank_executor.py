@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from atoll.errors import RunError
-from atoll.learner.exchange.action_executor import ActionExecutor, PendingCopy
+from atoll.learner.exchange.action_executor import CONSTANTS_FRAGMENT, ActionExecutor, PendingConstants, PendingCopy
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.machine.events import Capture, ModelAction
 from atoll.learner.ranks.messages import CaptureStored, EndUpdates, ReplicaSamples, Turn
@@ -42,7 +42,7 @@ class RankExecutor(ActionExecutor):
         timers: Timers,
         report_capture: Callable[[WaitForCapture], None],
     ) -> None:
-        super().__init__(local.begin, timers, async_copies=True)
+        super().__init__(local.begin, timers, async_copies=True, read_constants=local.read_constants)
         self.sampler = ReplicaSampler(local, rank)
         self._replicas = replicas
         self._report_capture = report_capture
@@ -97,13 +97,17 @@ class RankExecutor(ActionExecutor):
 
     def _start_capture(self, order: Capture) -> None:
         with self._timers.timed("capture"):
+            has_constants = order.announce.fragment == CONSTANTS_FRAGMENT
+            get_constants = self._read_constants() if has_constants else tuple
             copy = self._begin(order)
             get_samples = self.sampler.take(order.announce.fragment)
         self.captures.end(self.captures.ready)
         self.captures.add(order.announce.fragment, copy)
-        self._report_capture(partial(_wait_for_capture, copy, get_samples))
+        self._report_capture(partial(_wait_for_capture, copy, get_samples, get_constants))
 
 
-def _wait_for_capture(copy: PendingCopy, get_samples: Callable[[], list[ReplicaSamples]]) -> CaptureStored:
+def _wait_for_capture(
+    copy: PendingCopy, get_samples: Callable[[], list[ReplicaSamples]], get_constants: PendingConstants
+) -> CaptureStored:
     copy.wait()
-    return CaptureStored(get_samples())
+    return CaptureStored(get_samples(), get_constants())

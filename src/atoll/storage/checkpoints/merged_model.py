@@ -138,7 +138,7 @@ class MergedReader:
             run_id=self.run_id,
             slot=checkpoint.slot,  # The fragments' own slots would be wrong after a rollback.
             versions=tuple(fragment.version for fragment in fragments),
-            layout=layout.with_extra(checkpoint.plan.model_settings),
+            layout=layout.with_extra(checkpoint.plan.model_settings).with_constants(checkpoint.constants),
             payload=config.payload,
             read_payload=lambda index: reader.update(checkpoint, index, exact=fragments[index].exact),
         )

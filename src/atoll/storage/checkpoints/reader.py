@@ -95,7 +95,7 @@ class CheckpointReader:
                 yield FinalFragment(saved.version, theta, payload_identity(theta.data.cast("B"), cuts))
             fence()
 
-        layout = self._layout.with_extra(checkpoint.plan.model_settings)
+        layout = self._layout.with_extra(checkpoint.plan.model_settings).with_constants(checkpoint.constants)
         return export_model(self._run / "model", self._config.run_id, layout, final_fragments())
 
 

@@ -122,6 +122,8 @@ class Checkpoint:
     tokens: float
     """Tokens that count toward a budget."""
     data: DataState
+    constants: tuple[tuple[str, bytes], ...] = ()
+    """The integer tensors that differ from version 0."""
     hashes: tuple[tuple[str, ...], ...] = ()
     """Hash of each shard's file of each fragment; empty if the shard stores no part of it."""
     size_bytes: int = 0

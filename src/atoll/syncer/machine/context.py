@@ -13,6 +13,7 @@ from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, NoticeLine, ReadLine, Record, TrafficLine
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
+from atoll.syncer.machine.model.constants import PresentConstants
 from atoll.tensors.layout import Layout
 
 
@@ -36,6 +37,7 @@ class Context:
         """The settings that adapt to the fleet, such as the stretch of the interval and the bits of updates."""
         self.stage = NO_STAGE_LINE
         self.layout = layout
+        self.constants = PresentConstants(layout)
         self.now_ns = 0
         self.data = DataLedger()
         """The position in the training data, as the tape records it."""

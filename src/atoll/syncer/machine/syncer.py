@@ -15,6 +15,7 @@ from atoll.protocol.messages import (
     RUN_PAUSED,
     Anchors,
     Announce,
+    Constant,
     Heartbeat,
     Hello,
     Leave,
@@ -173,6 +174,11 @@ class Syncer:
         )
 
     @property
+    def constants(self) -> tuple[Constant, ...]:
+        """The present values of the model's integer tensors."""
+        return self._ctx.constants.all()
+
+    @property
     def plan(self) -> Plan:
         """The run's present plan."""
         return self._ctx.plan
@@ -318,6 +324,8 @@ class Syncer:
         self.roster.term = event.term
         self._seeding.from_file = event.has_init
         self._ctx.committed = Committed(event.committed, event.checkpoints)
+        if ancestors := self._ctx.committed.ancestors():
+            self._ctx.constants.restore(ancestors[-1].constants)
         if event.run_state is not None:
             self._resume_run(event.run_state)
         self.shards.await_start(event.missing_shards)
@@ -451,7 +459,7 @@ class Syncer:
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
             member.warnings.announced_changes = changes_for(self._ctx, member)
         self._seeding.check_for_unused_checkpoint(member)
-        constants = () if resumed else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants)
+        constants = () if resumed else self._ctx.constants.all()
         self._ctx.send(
             member.stream,
             Welcome(

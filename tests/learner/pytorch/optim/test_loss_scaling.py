@@ -17,6 +17,7 @@ from atoll.errors import DivergedError
 from atoll.learner.backend import DeviceScalar
 from atoll.learner.exchange.driver import SKIPS_MAX, SKIPS_PER_REPORT
 from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
+from atoll.learner.step_values import OVERFLOWS_MAX
 from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.status import status
 from atoll.monitor.view.reader import fold_run
@@ -100,6 +101,20 @@ def test_a_site_whose_gradients_overflow__counts_no_steps__is_named__and_ends(st
         assert learner.steps == 4
         with pytest.raises(DivergedError, match="were skipped"):
             train(1, overflows=True)
+
+
+def test_an_infinite_loss__ends_a_site_with_a_scaler_only_if_it_lasts(start: Start) -> None:
+    training = ScaledTraining(fused=True)
+
+    def train(losses: list[float]) -> None:
+        for loss in losses:
+            training.step(overflows=False)  # On a GPU, the skip of a fused optimizer shows only a step later.
+            learner.step(100, loss)
+
+    with atoll.join(training.model, training.optimizer, address=serving(start), name="b", timeout_s=60.0) as learner:
+        train([torch.inf, 1.0, torch.inf, 1.0])
+        with pytest.raises(DivergedError):
+            train([torch.inf] * OVERFLOWS_MAX)
 
 
 def test_a_site_that_skips_its_steps__still_obeys_sigterm(start: Start, request: pytest.FixtureRequest) -> None:

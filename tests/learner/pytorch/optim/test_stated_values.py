@@ -6,9 +6,14 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 
+from atoll.learner.arguments import JoinArguments
+from atoll.learner.join import prepare_join
+from atoll.learner.options import JoinOptions
+from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.state_origin import StateOrigin, write_origin
 from atoll.learner.pytorch.optim.stated_values import read_stated_values
 from atoll.protocol.hyperparameters import StatedValues, combined, differences
+from atoll.tensors.layout import TensorSpec
 
 
 def optimizer_with(*groups: dict, kind: type = torch.optim.AdamW, **defaults) -> torch.optim.Optimizer:
@@ -101,3 +106,21 @@ def test_a_checkpoint__gives_no_value(monkeypatch, kind: type, has_launcher: boo
 def test_differences__name_each_value_that_both_state(other: dict, names: list[str]) -> None:
     first, second = (read_stated_values([optimizer_with(**options)]) for options in ({}, other))
     assert [difference.name for difference in differences(first, second)] == names
+
+
+@pytest.mark.parametrize(
+    ("rate", "dtype", "option", "is_tiny"),
+    [
+        (1e-6, "float32", None, True),
+        (1e-5, "float32", None, False),
+        (0.0, "float32", None, False),
+        (1e-6, "bfloat16", None, False),
+        (1e-6, "float32", False, False),
+        (1e-3, "float32", True, True),
+    ],
+)
+def test_tiny_rates__ask_for_fp32_without_an_option(rate: float, dtype: str, option, is_tiny: bool) -> None:
+    arguments = JoinArguments("127.0.0.1:1", "a", options=JoinOptions(tiny_steps=option))
+    traits = traits_of([optimizer_with(lr=rate)])
+    prepared = prepare_join((TensorSpec("weight", (2, 2), dtype),), arguments, optimizer=traits)
+    assert prepared.setup.recipe.tiny_steps is is_tiny

@@ -158,10 +158,14 @@ class TrainingMessages:
         self._differences.record_report(member, report, self._slots.reached)
 
     def _on_announce(self, member: Member, announce: Announce) -> str | None:
+        if not all(map(self._ctx.constants.fits, announce.constants)):
+            return "it announced values for no integer tensor of the model"
         is_new = announce.seq > member.history.newest_seq.get(announce.fragment, 0)
         fault = self._incoming.handle_announce(member, announce)
-        if fault is None and is_new:
-            self._check_data_kind(member, announce.counters)
+        is_accepted = fault is None and is_new and self._check_data_kind(member, announce.counters)
+        if is_accepted and not self._roster.is_excluded(member):
+            for part in announce.constants:
+                self._ctx.constants.write(part)
         return fault
 
     def _on_leave(self, member: Member, leave: Leave) -> str | None:

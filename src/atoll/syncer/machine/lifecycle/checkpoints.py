@@ -212,6 +212,7 @@ class Checkpoints:
             epochs=progress.epochs,
             tokens=self._roster.settled_tokens(),
             data=ctx.data.released(),
+            constants=ctx.constants.changed(),
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
 

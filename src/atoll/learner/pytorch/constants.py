@@ -1,0 +1,61 @@
+"""Keeps a rank's integer buffers in step with the run's: it takes them at `join`, and reports their changes (R29)."""
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from atoll.errors import LayoutError
+from atoll.learner.exchange.action_executor import PendingConstants
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
+from atoll.protocol.messages import ConstantPart
+
+
+class HeldConstant(NamedTuple):
+    """A local tensor, and the bytes of the run's tensor that it holds."""
+
+    local: str
+    part: ConstantPart
+
+
+class Constants:
+    """Creating it writes the run's values into `tensors`. Raises LayoutError if a value does not fit."""
+
+    def __init__(self, tensors: Mapping[str, Tensor], held: Sequence[HeldConstant]) -> None:
+        self._tensors = tensors
+        self._held = held
+        self._changed: set[str] = set()
+        """The local names of those that have ever changed. They may return to their first value."""
+        for local, part in held:
+            tensor = tensors.get(local)
+            if tensor is None or len(part.value) != tensor.nbytes:
+                raise LayoutError(f"constant {local!r} of the run does not fit the model; join with the run's model")
+            with torch.no_grad():
+                tensor.copy_(torch.frombuffer(bytearray(part.value), dtype=tensor.dtype).view(tensor.shape))
+
+    def read_changes(self) -> PendingConstants:
+        """Start copying the present values to the host."""
+        # A buffer whose size has changed, as a cache's does, no longer has a place in the run's model.
+        held = [each for each in self._held if _size_bytes(self._tensors.get(each.local)) == len(each.part.value)]
+        if not held:
+            return tuple
+        flat = [self._tensors[each.local].contiguous().view(-1).view(torch.uint8) for each in held]
+        copy = AsyncHostCopy(torch.cat([values.to(flat[0].device, non_blocking=flat[0].is_cuda) for values in flat]))
+        return lambda: self._changes(held, copy.get().numpy().tobytes())
+
+    def _changes(self, held: Sequence[HeldConstant], data: bytes) -> tuple[ConstantPart, ...]:
+        starts = accumulate((len(each.part.value) for each in held), initial=0)
+        changes = []
+        for (local, first), start in zip(held, starts, strict=False):
+            value = data[start : start + len(first.value)]
+            if value != first.value:
+                self._changed.add(local)
+            if local in self._changed:
+                changes.append(first._replace(value=value))
+        return tuple(changes)
+
+
+def _size_bytes(tensor: Tensor | None) -> int:
+    return 0 if tensor is None else tensor.nbytes
