@@ -35,7 +35,7 @@ from atoll.plan.model_settings import with_settings
 from atoll.plan.proposals import unmet_requests
 from atoll.protocol.base_model import Signatures
 from atoll.protocol.declared_recipe import DeclaredRecipe
-from atoll.protocol.hyperparameters import highest_rate
+from atoll.protocol.hyperparameters import StatedValues, highest_rate, stated_values
 from atoll.protocol.plan import describe_plan
 from atoll.protocol.recipe import TINY_LR, Recipe
 from atoll.protocol.site_link.agent_pipe import Setup
@@ -162,10 +162,12 @@ def prepare_join(
     divided_for = 0
     if leads and share.recipe is None and options.accumulation > 1 and data_choice.shared:
         divided_for = fetch_sites(source, arguments.timeout_s)
+    declared = options.hyperparameters
+    hyperparameters = optimizer.hyperparameters if declared is None else stated_values(declared.items())
     recipe = Recipe(
         accumulation=options.accumulation,
         scales_lr=optimizer.scales_lr and not options.keep_lr,
-        tiny_steps=_has_tiny_steps(tensors, optimizer) if options.tiny_steps is None else options.tiny_steps,
+        tiny_steps=_has_tiny_steps(tensors, hyperparameters) if options.tiny_steps is None else options.tiny_steps,
         steps_per_epoch=arguments.steps_per_epoch or 0,
         private=not data_choice.shared,
         declared=_for_optimizer(share.recipe, optimizer),
@@ -191,7 +193,7 @@ def prepare_join(
         resumed_step=arguments.resumed_step,
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
-        hyperparameters=optimizer.hyperparameters,
+        hyperparameters=hyperparameters,
         base=base,
     )
     logs = SessionLogs(step_log_folder, setup.name)
@@ -199,9 +201,9 @@ def prepare_join(
     return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step)
 
 
-def _has_tiny_steps(tensors: tuple[TensorSpec, ...], optimizer: OptimizerTraits) -> bool:
+def _has_tiny_steps(tensors: tuple[TensorSpec, ...], hyperparameters: StatedValues) -> bool:
     """Return whether bf16 would round the steps away. Weights in bf16 lose them without Atoll too."""
-    return 0 < highest_rate(optimizer.hyperparameters) <= TINY_LR and "bfloat16" not in dtypes_of_layers(tensors)
+    return 0 < highest_rate(hyperparameters) <= TINY_LR and "bfloat16" not in dtypes_of_layers(tensors)
 
 
 def _for_optimizer(recipe: DeclaredRecipe | None, optimizer: OptimizerTraits) -> DeclaredRecipe | None:

@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from fnmatch import fnmatchcase
 
@@ -12,6 +13,7 @@ from atoll.errors import ConfigError
 from atoll.learner.data.division import Division, check_division
 from atoll.protocol.config import SYNCER_WAIT_NS, check_choice
 from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.hyperparameters import check_declared
 from atoll.protocol.recipe import ACCUMULATION_MAX
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
@@ -48,6 +50,8 @@ class JoinOptions:
     """Patterns of the base model's parameters that may differ between sites, such as `("teacher.*",)`."""
     compatibility_tag: str = ""
     """Text that must be equal for all learners. Use it for settings that change no shape, such as "relu"."""
+    hyperparameters: Mapping[str, float] | None = None
+    """Values of your config that all sites must share, such as `{"lr": 3e-4}`. Default: a PyTorch optimizer's."""
     step_log_dir: str | os.PathLike[str] | None = None
     """Folder for this learner's step log, which the audit needs. Use RUN/steps if the run is on this machine."""
     gpu_buffer_limit: str = "auto"
@@ -62,8 +66,8 @@ class JoinOptions:
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
     tiny_steps: bool | None = None
-    """Let a new run exchange fp32, unless its `bits` are set. Default: if a PyTorch optimizer states rates of at most
-    2e-6, and the weights are not in bf16."""
+    """Let a new run exchange fp32, unless its `bits` are set. Default: if the stated `lr` is at most 2e-6, and the
+    weights are not in bf16."""
     recipe: DeclaredRecipe | None = None
     """The recipe of a program whose batch Atoll has divided. Integrations set this."""
     batch_varies: bool = False
@@ -77,6 +81,8 @@ class JoinOptions:
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
         check_site(self.site)
+        if self.hyperparameters is not None:
+            check_declared(self.hyperparameters)
         if not isinstance(self.tiny_steps, bool | None):
             raise ConfigError(f"tiny_steps={self.tiny_steps!r:.60} must be {TYPE_NAMES[bool]}")
         check_division("divide_by", self.divide_by)

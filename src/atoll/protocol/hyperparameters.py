@@ -3,12 +3,15 @@
 Sites may split and order their groups of parameters differently. So each name has the set of its values in all groups.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from numbers import Real
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.common.limits import Word
+from atoll.common.limits import WORD_LENGTH_MAX, Word
+from atoll.errors import ConfigError
 
 NAMES_MAX = 32
 VALUES_MAX = 16
@@ -24,6 +27,24 @@ class Difference(NamedTuple):
     name: str
     first: str
     second: str
+
+
+def check_declared(declared: object) -> None:
+    """Raise ConfigError unless a script's own declaration maps a few short names to finite numbers."""
+    if (
+        not isinstance(declared, Mapping)
+        or len(declared) > NAMES_MAX
+        or not all(map(_is_declaration, declared.items()))
+    ):
+        raise ConfigError(
+            f"hyperparameters={declared!r:.60} must map at most {NAMES_MAX} short names to numbers, like {{'lr': 0.1}}"
+        )
+
+
+def _is_declaration(item: tuple[object, object]) -> bool:
+    name, value = item
+    is_word = isinstance(name, str) and len(name) <= WORD_LENGTH_MAX and name.isprintable()
+    return is_word and isinstance(value, Real) and math.isfinite(value)
 
 
 def stated_values(pairs: Iterable[tuple[str, float | str]]) -> StatedValues:

@@ -11,6 +11,8 @@ SETTINGS = """
     temperature_tuning
 """
 """Settings that change what the weights mean, and so must be equal at all sites."""
+HYPERPARAMETERS = "learning_rate adam_b1 adam_b2 adam_eps adam_weight_decay"
+"""The values of the optimizer that belong to the plan."""
 UNTESTED = """
     enable_diloco elastic_enabled enable_single_controller colocated_python_data_input using_pipeline_parallelism
     parameter_memory_host_offload optimizer_memory_host_offload enable_emergency_checkpoint enable_rampup_batch_size
@@ -20,7 +22,7 @@ UNTESTED = """
 """
 """Modes that Atoll refuses, because they are not tested with it."""
 _OTHERS = """
-    adam_b1 adam_b2 adam_eps adam_eps_root adam_weight_decay checkpoint_dir data_shuffle_seed dataset_type
+    adam_eps_root checkpoint_dir data_shuffle_seed dataset_type
     enable_checkpointing enable_data_shuffling expansion_factor_real_data global_batch_size_to_load
     global_batch_size_to_train_on gradient_accumulation_steps grain_file_type grain_index_storage_option
     grain_num_threads grain_prefetch_buffer_size grain_shuffle_buffer_size grain_train_files
@@ -28,4 +30,4 @@ _OTHERS = """
     micro_batch_size_to_train_on moe_dropless_fallback mu_dtype num_vocab_tiling opt_type per_device_batch_size
     quantization source_checkpoint_layout steps tensorboard_dir tokenize_train_data train_data_columns wandb_run_name
 """
-FIELDS = {"maxtext.configs.types:MaxTextConfig": f"{SETTINGS} {UNTESTED} {_OTHERS}"}
+FIELDS = {"maxtext.configs.types:MaxTextConfig": f"{SETTINGS} {HYPERPARAMETERS} {UNTESTED} {_OTHERS}"}

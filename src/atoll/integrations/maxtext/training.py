@@ -21,8 +21,9 @@ from atoll.errors import ConfigError, DataError
 from atoll.integrations.maxtext import REQUIREMENT
 from atoll.integrations.maxtext.batch import divide_batch
 from atoll.integrations.maxtext.data import SharedBatches
-from atoll.integrations.maxtext.fields import SETTINGS, UNTESTED
+from atoll.integrations.maxtext.fields import HYPERPARAMETERS, SETTINGS, UNTESTED
 from atoll.integrations.maxtext.optimizer import Control, controlled_adamw
+from atoll.learner.options import JoinOptions
 from atoll.plugin import (
     InitialWeights,
     JaxJob,
@@ -189,6 +190,7 @@ class MaxTextLoop:
             tokenizer=_tokenizer_of(config),
             folder=config.checkpoint_dir,
             donate=True,
+            options=JoinOptions(hyperparameters={name: getattr(config, name) for name in HYPERPARAMETERS.split()}),
         )
         _assign(_params_of(self._state), params)
         if counters["step"]:  # MaxText has resumed a checkpoint.

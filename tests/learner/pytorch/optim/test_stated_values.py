@@ -108,6 +108,15 @@ def test_differences__name_each_value_that_both_state(other: dict, names: list[s
     assert [difference.name for difference in differences(first, second)] == names
 
 
+def test_a_scripts_own_declaration__wins() -> None:
+    arguments = JoinArguments("127.0.0.1:1", "a", options=JoinOptions(hyperparameters={"lr": np.float32(1e-6), "b": 2}))
+    prepared = prepare_join(
+        (TensorSpec("weight", (2, 2), "float32"),), arguments, optimizer=traits_of([optimizer_with()])
+    )
+    assert prepared.setup.hyperparameters == (("b", (2,)), ("lr", (1e-6,)))
+    assert prepared.setup.recipe.tiny_steps
+
+
 @pytest.mark.parametrize(
     ("rate", "dtype", "option", "is_tiny"),
     [
