@@ -52,8 +52,8 @@ LAYERS = {
     "storage": ("directory", "migrations", "tape", "models", "logs", "checkpoints"),
     "monitor": ("view", "analysis", "display", "remote"),
     "syncer/machine": (
-        "events.py", "context.py", "learners", "findings", "data", "model", "weights", "slots", "lifecycle", "intake",
-        "recovery", "syncer.py", "signs.py", "roles.py",
+        "events.py", "constants.py", "context.py", "learners", "findings", "data", "model", "weights", "slots",
+        "lifecycle", "intake", "recovery", "syncer.py", "signs.py", "roles.py",
     ),
 }  # fmt: skip
 """The groups inside the largest folders. Each may import only those before it."""
@@ -146,7 +146,7 @@ def test_numbers_of_concepts() -> None:
         "settings": len(fields(RunConfig)),
         "tape lines": len(get_args(Record)),
     }
-    assert numbers == {"commands": 19, "options": 68, "settings": 38, "tape lines": 34}
+    assert numbers == {"commands": 19, "options": 68, "settings": 39, "tape lines": 34}
 
 
 def test_readers_of_data__see_only_the_narrow_interface() -> None:

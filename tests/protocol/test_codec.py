@@ -148,7 +148,7 @@ def hello(**values: Any) -> core.Hello:
 
 
 def announce(**values: Any) -> core.Announce:
-    wanted = dict.fromkeys(get_type_hints(core.Announce), 0) | {"decay": b""}
+    wanted = dict.fromkeys(get_type_hints(core.Announce), 0) | {"decay": b"", "constants": ()}
     rest = {"anchor": core.Version(0, 0), "counters": core.Counters(), "final": False}
     return core.Announce(**{**wanted, **rest, **values})
 

@@ -5,8 +5,7 @@ Sites may split and order their groups of parameters differently. So each name h
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from numbers import Real
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, SupportsFloat
 
 from msgspec import Meta
 
@@ -44,7 +43,7 @@ def check_declared(declared: object) -> None:
 def _is_declaration(item: tuple[object, object]) -> bool:
     name, value = item
     is_word = isinstance(name, str) and len(name) <= WORD_LENGTH_MAX and name.isprintable()
-    return is_word and isinstance(value, Real) and math.isfinite(value)
+    return is_word and isinstance(value, SupportsFloat) and not getattr(value, "shape", ()) and math.isfinite(value)
 
 
 def stated_values(pairs: Iterable[tuple[str, float | str]]) -> StatedValues:

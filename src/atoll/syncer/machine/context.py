@@ -12,8 +12,8 @@ from atoll.protocol.problems import Problem
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, NoticeLine, ReadLine, Record, TrafficLine
+from atoll.syncer.machine.constants import PresentConstants
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
-from atoll.syncer.machine.model.constants import PresentConstants
 from atoll.tensors.layout import Layout
 
 
