@@ -23,7 +23,7 @@ def test_faulty_sites__in_a_real_run(tmp_path: Path, capsys) -> None:
     run = tmp_path / "run"
     log = tmp_path / "log"
     options = "--learners 5 --set quorum=5 --steps 100000 --set interval=8 --set fragments=1"
-    options += " --set merge=orthogonalize --set shards=2 --keep-contributions --plain"
+    options += " --set merge=orthogonalize --set shards=2 --set mixed-hyperparameters=on --keep-contributions --plain"
     command = [sys.executable, "-m", "atoll", "run", "--run", str(run), *options.split(), str(SCRIPT)]
 
     def faults() -> dict[str, str]:
