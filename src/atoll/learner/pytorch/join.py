@@ -42,8 +42,9 @@ from atoll.learner.pytorch.optim.hyperparameters import warn_of_fixed_lr
 from atoll.learner.pytorch.optim.schedules import torch_scheduler
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import Group, group_of
+from atoll.learner.pytorch.parallel.data_group import data_place_of
 from atoll.learner.pytorch.parallel.local_tensors import reshard
-from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, place_in
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of
 from atoll.learner.pytorch.solo import SoloLearner
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import FollowerRank
@@ -131,8 +132,8 @@ def join(
             on all learners or on none.
         process_group: The ranks of this learner, as a process group or a mesh of one dimension. Default: all ranks of
             `torch.distributed`. All of them call `join` and are one learner (docs/guide/multi-gpu.md).
-        data_group: The ranks that read different batches, as a process group or a mesh of one dimension. Default:
-            inferred from the model's meshes and pipeline stages.
+        data_group: The ranks that read different batches, as a process group or a mesh. Default: all ranks of a
+            pipeline stage. Tensor, context and expert parallelism on a mesh need this argument.
         experts: Plain tensors that differ between ranks, such as `{"*.experts": expert_group}`. Each pattern names
             modules or parameters that are split evenly over the ranks of its group. The entries of a `ModuleList` are
             numbered across the ranks; all other tensors are concatenated along their first dimension.
@@ -214,8 +215,7 @@ def _check_and_wrap_model(
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
     frozen = frozen_role(model, exchange_frozen=options.exchange_frozen)
     backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=frozen)
-    data_place = None if data_group is None else place_in("data_group", data_group)
-    local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)
+    local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place_of(model, data_group))
     if leads:
         warn_of_environment()
         warn_of_unknown_decay(optimizers)

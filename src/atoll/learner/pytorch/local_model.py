@@ -24,7 +24,6 @@ from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import set_constants
 from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
-from atoll.learner.pytorch.parallel.parallelism import batch_peers
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
@@ -77,10 +76,9 @@ class LocalModel:
         blocks = []
         for own, whole in zip(self.specs, self._whole_specs, strict=True):
             blocks += held.blocks(own.name, whole.name)
-        peers = batch_peers(self.backend.model)
         own_names = set(map(held.names.name, held))
         tied = tuple((name, name in own_names) for name in held.names.tied_names)
-        return Holding(self._whole_specs, tuple(blocks), tuple(peers), data_place, tied)
+        return Holding(self._whole_specs, tuple(blocks), data_place=data_place, tied=tied)
 
     def attach(
         self,

@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import BatchSampler, IterableDataset, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
+from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.data.row_feed import CHUNK_ROWS
@@ -21,6 +22,8 @@ from atoll.protocol.data_messages import DataSet
 
 PLAIN_SAMPLERS = {"RandomSampler", "SeedableRandomSampler", "SequentialSampler", "DistributedSampler"}
 """Samplers of PyTorch and Accelerate that can draw each row once. Their subclasses may do anything."""
+RANK_ATTRIBUTES = (("rank", "num_replicas"), ("process_index", "num_processes"))
+"""Attributes in which a sampler states its part of the data, and the number of parts: in PyTorch and in Accelerate."""
 
 
 def is_stream(loader: Any) -> bool:
@@ -43,6 +46,7 @@ def rows_of(loader: Any) -> int:
 
 def share(loader: Any, leases: Leases, dataset: DataSet) -> Callable[[], None] | None:
     """Let the next pass draw this learner's rows. Returns a function that undoes this; None for a custom sampler."""
+    _check_ranks(loader, leases.setup.ranks, leases.setup.rank)
     for owner, sampler in itertools.pairwise([loader, *samplers_of(loader)]):
         if _is_plain(loader, owner, sampler):
             owner.sampler = Sampler(loader.dataset, shuffle=_shuffles(sampler))
@@ -57,6 +61,7 @@ def share(loader: Any, leases: Leases, dataset: DataSet) -> Callable[[], None] |
 @contextlib.contextmanager
 def divided_among_ranks(loader: Any, rank: int, ranks: int) -> Iterator[None]:
     """Let each rank draw different rows, as `share` does in a run. Streams and custom samplers stay as they are."""
+    _check_ranks(loader, ranks, rank)
     with contextlib.ExitStack() as undo:
         is_undivided = ranks > 1 and not counts_own_rank_only(loader) and not is_stream(loader)
         for owner, sampler in itertools.pairwise([loader, *samplers_of(loader)]):
@@ -70,6 +75,7 @@ def divided_among_ranks(loader: Any, rank: int, ranks: int) -> Iterator[None]:
 
 def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: int = 0) -> Callable[[], None]:
     """Let passes over a loader follow this learner's seed, from this epoch on. Returns a function that undoes this."""
+    _check_ranks(loader, ranks)
     samplers = samplers_of(loader)
     if not samplers or is_stream(loader) or isinstance(samplers[-1], Sampler):
         return lambda: None
@@ -83,6 +89,24 @@ def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: in
         return replace_iter(innermost, partial(_plain_rows, innermost, rows_of(loader), rng))
     replay = Replay(str(seed) if has_common_order else None, accumulation)
     return replay.install(loader, partial(replay.whole_epoch, itertools.count(epoch), random.Random(seed)))
+
+
+def _check_ranks(loader: Any, ranks: int, rank: int | None = None) -> None:
+    """Raise ConfigError if a sampler may give the same rows to ranks that Atoll takes to have different batches.
+
+    A sampler may have a multiple of `ranks` parts, because it also divides the data among sites.
+    """
+    for sampler, (part_name, parts_name) in itertools.product(samplers_of(loader), RANK_ATTRIBUTES):
+        part = getattr(sampler, part_name, None)
+        parts = getattr(sampler, parts_name, None)
+        if not isinstance(part, int) or not isinstance(parts, int):
+            continue
+        if parts % ranks or (rank is not None and part % ranks != rank):
+            own_place = "" if rank is None else f", and this is rank {rank}"
+            raise ConfigError(
+                f"the loader's {type(sampler).__name__} reads part {part} of {parts}, but Atoll counts {ranks} ranks "
+                f"with different batches{own_place}; pass the sampler's ranks to atoll.join as data_group="
+            )
 
 
 def _connect(sampler: Sampler, loader: Any, leases: Leases, dataset: DataSet) -> None:

@@ -1,6 +1,6 @@
-"""How the ranks divide a model: what the script declares, and what its meshes show."""
+"""How the ranks divide a model: its pipeline stages, experts and tied tensors, as the script declares them."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -11,8 +11,6 @@ from atoll.common.worker_state import Place
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import modules_of, refs_of
 from atoll.learner.pytorch.parallel.declared import shard_of
-from atoll.learner.pytorch.parallel.local_tensors import is_fsdp
-from atoll.learner.pytorch.parallel.placements import REPLICATE
 
 
 class PipelineStages(nn.ModuleList):  # type: ignore[misc]
@@ -149,25 +147,3 @@ def _prefix_in(prefixes: Mapping[str, Any], name: str) -> str | None:
         if prefix in prefixes:
             return prefix
     return None
-
-
-def batch_peers(model: nn.Module) -> set[int]:
-    """Return a label for each tensor-parallel group of this rank: its lowest rank. Such a group shares its batch.
-
-    FSDP2 and experts also split tensors, but over ranks with different batches.
-    """
-    fsdp_modules = [module for module in model.modules() if is_fsdp(module)]
-    in_fsdp = {id(parameter) for module in fsdp_modules for parameter in module.parameters()}
-    splits: set[tuple[Any, int]] = set()
-    for name, tensor in model.named_parameters():
-        if not hasattr(tensor, "placements") or "expert" in name.lower():
-            continue
-        mesh_dims = list(_splitting_dims(tensor))
-        if id(tensor) in in_fsdp:
-            mesh_dims = mesh_dims[1:]  # The first one is FSDP2's own.
-        splits.update((tensor.device_mesh, mesh_dim) for mesh_dim in mesh_dims)
-    return {min(dist.get_process_group_ranks(mesh.get_group(dim))) for mesh, dim in splits if mesh.get_coordinate()}
-
-
-def _splitting_dims(tensor: Any) -> Iterator[int]:
-    return (dim for dim, placement in enumerate(tensor.placements) if type(placement).__name__ != REPLICATE)
