@@ -58,6 +58,8 @@ class JoinOptions:
     """The argument `by` that a trainer passes to `learner.batches`. A loop of your own passes that itself."""
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
+    own_schedule: bool = False
+    """The script's own schedule reads the run's progress, so a scheduler need not follow the run. Only for PyTorch."""
     tiny_steps: bool = False
     """Let a new run exchange fp32, unless its `bits` are set. For learning rates near 1e-6, except in bf16."""
     recipe: DeclaredRecipe | None = None

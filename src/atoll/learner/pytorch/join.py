@@ -124,7 +124,8 @@ def join(
             restart when sites come or go.
         resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
             `ATOLL_JOIN=off`, and at the start of a run with `--adopt`, so does the schedule.
-        scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
+        scheduler: Your learning rate scheduler, which then follows the run. See `Learner.follow`. One that does not
+            follow it stops the site, unless you set `JoinOptions.own_schedule`.
         name: Name of this learner in the run. Default: `ATOLL_NAME`, or one made of the host's name.
         shared: Set this to False on all learners if each has its own data. They then have equal weights in the merges,
             however fast they are.

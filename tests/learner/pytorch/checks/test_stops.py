@@ -42,11 +42,11 @@ def test_schedule_free__trains_without_a_run(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.slow
-def test_a_scheduler_that_join_did_not_get__stops_nothing__because_it_may_be_constant(start, caplog) -> None:
+def test_a_scheduler_that_join_did_not_get__stops_the_site(start) -> None:
     address = address_of(start("syncer", settings={"steps": 8, "interval": 4, "fragments": 1}))
     optimizer = torch.optim.SGD((model := nn.Linear(4, 4)).parameters())
     torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)
     with atoll.join(model, optimizer, address, name="a") as learner:
         optimizer.step()
-        assert learner.step(1)
-    assert "scheduler does not follow the run" in caplog.text
+        with pytest.raises(WasteError, match="does not follow the run"):
+            learner.step(1)

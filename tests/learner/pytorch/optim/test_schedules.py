@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as lr
 
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, WasteError
 from atoll.learner.exchange.driver import BoundaryStatus
 from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.protocol.config import Length
@@ -42,7 +42,9 @@ SCHEDULERS = BY_STEP | BY_EPOCH | FRACTIONAL
 class Script:
     """The textbook loop. With `follow`, the run decides which steps it makes."""
 
-    def __init__(self, kind: str, length: Length | None = None, run: Length | None = None, at: int = 0) -> None:
+    def __init__(
+        self, kind: str, length: Length | None = None, run: Length | None = None, at: int = 0, **options: Any
+    ) -> None:
         self.kind = kind
         self.at = at
         self.optimizer = torch.optim.Adam([torch.zeros(1)], lr=1.0)
@@ -50,7 +52,7 @@ class Script:
         self.data = SimpleNamespace(between_epochs=False, batch_count=1, batches_per_pass=BATCHES)
         self.schedules = None
         if length is not None:
-            self.schedules = Schedules([self.optimizer], length, self.data, lambda: self.status(run or length))
+            self.schedules = Schedules([self.optimizer], length, self.data, lambda: self.status(run or length), **options)
             self.schedules.follow(self.scheduler, None)
 
     def status(self, length: Length) -> BoundaryStatus:
@@ -131,8 +133,8 @@ def test_scheduler__that_steps_every_ten_steps() -> None:
     assert script.scheduler.last_epoch == 6
 
 
-def test_scheduler__that_starts_after_a_manual_warm_up(caplog: pytest.LogCaptureFixture) -> None:
-    script = Script("cosine", Length(steps=STEPS + 10))
+def test_scheduler__that_starts_after_a_declared_warm_up() -> None:
+    script = Script("cosine", Length(steps=STEPS + 10), own_schedule=True)
     for step in range(STEPS):
         script.optimizer.param_groups[0]["lr"] *= 1 + (step < 10) / 100
         if step >= 10:
@@ -140,7 +142,6 @@ def test_scheduler__that_starts_after_a_manual_warm_up(caplog: pytest.LogCapture
         script.at += 1
         script.schedules.after_step()
     assert script.scheduler.last_epoch == STEPS - 1
-    assert caplog.text.count("something besides the followed scheduler changes the learning rate") == 1
 
 
 @pytest.mark.parametrize("with_scheduler", [False, True])
@@ -170,11 +171,9 @@ def test_scheduler__of_unknown_length__asks_for_it() -> None:
     assert script.rate() == alone("lambda")[2]
 
 
-def test_what_cannot_follow(caplog: pytest.LogCaptureFixture) -> None:
+def test_what_cannot_follow() -> None:
     script = Script("step")
     schedules = Schedules([script.optimizer], Length(), script.data, lambda: script.status(Length(steps=9)))
-    schedules.after_step()
-    assert "pass scheduler=... to atoll.join" in caplog.text
     with pytest.raises(ConfigError, match=r"scheduler=Adam is not from torch\.optim\.lr_scheduler"):
         schedules.follow(script.optimizer, None)
     with pytest.raises(ConfigError, match="total=0 must be"):
@@ -183,3 +182,74 @@ def test_what_cannot_follow(caplog: pytest.LogCaptureFixture) -> None:
     for loss in (1, 2):
         plateau.step(loss)
     assert script.rate()[0] == 0.1
+
+
+def schedules_of(*optimizers: Any, **options: Any) -> Schedules:
+    script = Script("step")
+    return Schedules(optimizers, Length(steps=STEPS), script.data, lambda: script.status(Length(steps=9)), **options)
+
+
+def sgd(rate: Any = 1.0) -> torch.optim.SGD:
+    return torch.optim.SGD([torch.zeros(1)], lr=rate)
+
+
+@pytest.mark.parametrize("steps_before", [0, 5])
+@pytest.mark.parametrize("attribute", [None, "optimizer", "base_optimizer"])
+def test_a_scheduler_that_does_not_follow__stops_the_site(attribute: str | None, steps_before: int) -> None:
+    optimizer = sgd()
+    schedules = schedules_of(optimizer if attribute is None else SimpleNamespace(**{attribute: optimizer}))
+    for _ in range(steps_before):
+        schedules.after_step()
+    scheduler = lr.StepLR(optimizer, 1000)
+    with pytest.raises(WasteError, match=r"scheduler of SGD does not follow the run; pass it to atoll\.join as sched"):
+        schedules.after_step()
+    schedules.follow(scheduler, None)
+    schedules.after_step()
+
+
+def test_each_optimizer__needs_its_scheduler_followed__unless_the_script_declares_its_own() -> None:
+    first, second = sgd(), sgd()
+    lr.LambdaLR(second, lambda _: 1.0)
+    schedules = schedules_of(first, second)
+    schedules.follow(lr.StepLR(first, 9), None)
+    with pytest.raises(WasteError, match=r"own_schedule=True"):
+        schedules.after_step()
+    schedules_of(first, second, own_schedule=True).after_step()
+
+
+def test_the_scheduler_of_a_deepspeed_engine__must_follow_too() -> None:
+    scheduler = type("WarmupLR", (), {"__module__": "deepspeed.runtime.lr_schedules", "optimizer": sgd()})()
+    with pytest.raises(WasteError, match="does not follow the run"):
+        schedules_of(scheduler.optimizer, model=SimpleNamespace(lr_scheduler=scheduler)).after_step()
+
+
+@pytest.mark.parametrize("rate", [1.0, torch.tensor(1.0)])
+def test_a_second_scheduler__beside_a_followed_one__stops_the_site(rate: Any) -> None:
+    schedules = schedules_of(optimizer := sgd(rate))
+    schedules.follow(lr.StepLR(optimizer, 9), STEPS)
+    second = lr.ExponentialLR(optimizer, 0.5)
+    schedules.after_step()
+    optimizer.step()
+    second.step()
+    with pytest.raises(WasteError, match=r"besides the followed scheduler changed the learning rate from 1\.0 to 0\.5"):
+        schedules.after_step()
+
+
+@pytest.mark.parametrize("has_warm_up", [False, True])
+def test_a_plateau_scheduler__stays_local__without_being_passed(has_warm_up: bool) -> None:
+    schedules = schedules_of(optimizer := sgd())
+    if has_warm_up:
+        schedules.follow(lr.ConstantLR(optimizer, 1.0), STEPS)
+    plateau = lr.ReduceLROnPlateau(optimizer, patience=0)
+    for loss in (1, 2):
+        plateau.step(loss)
+        schedules.after_step()
+    assert optimizer.param_groups[0]["lr"] == 0.1
+
+
+def test_a_checkpoint_that_is_loaded_between_steps__is_no_other_schedule() -> None:
+    script = Script("restarts", Length(epochs=EPOCHS))
+    for _ in range(5):
+        script.step()
+    script.optimizer.load_state_dict(script.optimizer.state_dict())
+    script.step()

@@ -9,12 +9,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from atoll.errors import ConfigError
 from atoll.learner.exchange.driver import BoundaryStatus
-from atoll.learner.notes import note
+from atoll.learner.pytorch.checks.unfollowed_schedules import UnfollowedSchedules
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped
 from atoll.learner.pytorch.parallel import zero
@@ -158,10 +157,26 @@ def _settings(group: dict[str, Any]) -> dict[str, Any]:
 
 
 class Schedules:
-    """The schedulers of one learner. `script` is the length that was passed to `join`."""
+    """The schedulers of one learner.
+
+    Args:
+        optimizers: The script's optimizers.
+        script: The length that was passed to `join`.
+        data: The learner's batches.
+        status: Returns the learner's status.
+        model: The script's model, which may be an engine of DeepSpeed with a scheduler.
+        own_schedule: As in `JoinOptions`.
+    """
 
     def __init__(
-        self, optimizers: Sequence[Any], script: Length, data: DataOrder, status: Callable[[], BoundaryStatus]
+        self,
+        optimizers: Sequence[Any],
+        script: Length,
+        data: DataOrder,
+        status: Callable[[], BoundaryStatus],
+        *,
+        model: Any = None,
+        own_schedule: bool = False,
     ) -> None:
         self._script_length = script
         self._has_script_length = bool(script.steps or script.tokens or script.epochs)
@@ -170,13 +185,8 @@ class Schedules:
         self._schedules: list[Schedule] = []
         self._steps = 0
         self._batches_per_step = 0
-        self._rates: list[float] = []
-        """Learning rates as the followed schedulers left them."""
-        self._warned = False
-        # Detect a scheduler that exists at `join`: torch marks the `step` method of its optimizer. A scheduler that
-        # reads `learner.progress` is created after `join`, so it causes no warning.
-        steps = (getattr(optimizer, "step", None) for optimizer in (*optimizers, *map(unwrapped, optimizers)))
-        self._has_unfollowed_scheduler = any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
+        self._own_schedule = own_schedule
+        self._unfollowed = UnfollowedSchedules(optimizers, zero.scheduler_of(model))
 
     @property
     def is_held(self) -> bool:
@@ -186,7 +196,6 @@ class Schedules:
     def follow(self, scheduler: Any, total: int | None) -> None:
         """Implement `Learner.follow`."""
         scheduler = torch_scheduler(scheduler)
-        self._has_unfollowed_scheduler = False
         if total is not None and not (isinstance(total, int) and 1 <= total <= STEPS_MAX):
             raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
         if isinstance(scheduler, ReduceLROnPlateau):
@@ -194,6 +203,7 @@ class Schedules:
         self.release(scheduler)  # It may have followed another learner.
         schedule = Schedule(scheduler, self._on_script_call)
         self._schedules.append(schedule)
+        self._unfollowed.add_followed(scheduler)
         schedule.total = total or self._declared_total(scheduler)
         if schedule.total is not None or self._steps >= OBSERVED_STEPS:
             self._move(schedule)
@@ -211,18 +221,17 @@ class Schedules:
 
     def release(self, scheduler: Any) -> None:
         """Stop moving a scheduler, and let the script's calls move it again."""
-        self._rates = []
+        self._unfollowed.forget_rates()
         self._schedules = [schedule for schedule in self._schedules if schedule.scheduler is not scheduler]
         scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))
 
     def after_step(self) -> None:
-        """Move all schedulers after an optimizer step."""
+        """Move all schedulers after an optimizer step. Raises WasteError if another schedule sets the rate."""
         self._steps += 1
-        if self._rates and self._rates != self._current_rates():
-            self._warn_of_other_changes()
+        if not self._own_schedule:
+            self._unfollowed.check()
         if self._steps == 1:
             self._batches_per_step = self._data.batch_count
-            self._warn_if_unfollowed()
         for schedule in self._schedules:
             if self._steps == 1:
                 schedule.calls = 0
@@ -230,11 +239,7 @@ class Schedules:
                 self._infer_total(schedule, calls_per_step=schedule.calls)
             if schedule.total is not None or self._steps >= OBSERVED_STEPS:
                 self._move(schedule)
-        self._rates = self._current_rates()
-
-    def _current_rates(self) -> list[float]:
-        groups = (group for schedule in self._schedules for group in schedule.scheduler.optimizer.param_groups)
-        return [group["lr"] for group in groups if not isinstance(group["lr"], Tensor)]  # Reading a tensor would wait.
+        self._unfollowed.record_rates([schedule.scheduler for schedule in self._schedules])
 
     def _on_script_call(self, schedule: Schedule, epoch: float | None = None) -> None:
         """Record the script's call of `scheduler.step()`, to infer how often it calls per optimizer step.
@@ -281,18 +286,3 @@ class Schedules:
             schedule.seek_epoch(position)
         else:
             schedule.seek(int(position))
-
-    def _warn_of_other_changes(self) -> None:
-        if not self._warned:
-            self._warned = True
-            note(
-                "something besides the followed scheduler changes the learning rate. If it counts steps, as a warm-up "
-                "does, it may be cut short; combine both in a SequentialLR, and pass that to atoll.join"
-            )
-
-    def _warn_if_unfollowed(self) -> None:
-        if self._has_unfollowed_scheduler:
-            note(
-                "the learning rate scheduler does not follow the run; if it counts this learner's steps, pass "
-                "scheduler=... to atoll.join, or compute the learning rate from learner.progress"
-            )

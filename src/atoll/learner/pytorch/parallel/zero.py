@@ -61,6 +61,12 @@ def is_scheduler(scheduler: Any) -> bool:
     return any(kind.__module__ == "deepspeed.runtime.lr_schedules" for kind in type(scheduler).__mro__)
 
 
+def scheduler_of(engine: Any) -> Any:
+    """Return an engine's scheduler if it is one of DeepSpeed's own, and otherwise None."""
+    scheduler = getattr(engine, "lr_scheduler", None)
+    return scheduler if is_scheduler(scheduler) else None
+
+
 def shape_of(tensor: Any) -> tuple[int, ...]:
     """Return the shape of the whole parameter."""
     return tuple(tensor.ds_shape if is_partitioned(tensor) else tensor.shape)
