@@ -204,8 +204,8 @@ def test_join__with_nobody_there__names_the_address(
 def test_join__checks_the_optimizer(monkeypatch) -> None:
     monkeypatch.setenv("ATOLL_JOIN", "127.0.0.1:9")
     model, _ = small_model()
-    with pytest.raises(ConfigError, match=r"'1\.weight' is trainable"):
-        atoll.join(model, torch.optim.SGD(model[0].parameters()))
+    with pytest.raises(ConfigError, match="holds none of the model's parameters"):
+        atoll.join(model, torch.optim.SGD(small_model()[0].parameters()))
     foreign = torch.optim.SGD([*model.parameters(), torch.nn.Parameter(torch.zeros(3))])
     with pytest.raises(ConfigError, match="not a parameter of the model"):
         atoll.join(model, foreign)

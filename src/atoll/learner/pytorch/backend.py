@@ -13,7 +13,7 @@ from atoll.learner.backend import DeviceScalar, ModelBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES, gather, scatter_, tensors_of
 from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
-from atoll.learner.pytorch.names import FrozenRole, specs_of
+from atoll.learner.pytorch.names import FrozenRole, is_trained, specs_of
 from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames
@@ -57,7 +57,7 @@ class TorchBackend(ModelBackend):
         self._frozen = frozen
         self.tensors = HeldBlocks(model, names)
         may_unfreeze = frozen is FrozenRole.TRAINABLE
-        exchanged = [parameter for parameter in model.parameters() if parameter.requires_grad or may_unfreeze]
+        exchanged = [parameter for parameter in model.parameters() if is_trained(parameter) or may_unfreeze]
         self.devices = {local_of(parameter).device for parameter in exchanged}
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""

@@ -9,6 +9,7 @@ from atoll.learner.arguments import JoinArguments
 from atoll.learner.exchange.driver import Rank
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
+from atoll.method.weight_decay import NO_DECAY, StepDecay
 
 
 class TorchLearner(BaseLearner):
@@ -20,6 +21,15 @@ class TorchLearner(BaseLearner):
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings)
         self._by_epoch = bool(arguments.length.epochs)
+        self._untrained = local.untrained
+
+    def exchange(
+        self, tokens: Any, loss: Any = None, skipped: bool = False, metrics: Any = None, decay: StepDecay = NO_DECAY
+    ) -> bool:
+        if self.running:
+            with self.record_errors():
+                self._untrained.check()
+        return super().exchange(tokens, loss, skipped, metrics, decay)
 
     def epochs(self) -> Iterator[int]:
         """Yield the run's current epoch, from 0, until the run is over. Loop over `batches` in each.

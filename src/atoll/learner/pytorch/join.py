@@ -27,6 +27,7 @@ from atoll.learner.pytorch.checks.arguments import (
     check_model,
     check_optimizers,
     check_own_weights,
+    check_stored_precision,
     limit_threads,
     name_of_rank,
     optimizers_of,
@@ -35,7 +36,7 @@ from atoll.learner.pytorch.checks.arguments import (
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.data.workers import protect_workers
-from atoll.learner.pytorch.frozen import frozen_role
+from atoll.learner.pytorch.frozen import frozen_role, mark_untrained
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.optim.hyperparameters import warn_of_fixed_lr
@@ -102,8 +103,8 @@ def join(
     With `ATOLL_JOIN=off`, there is no run: the script trains alone, with its whole batch.
 
     Args:
-        model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or a list of them. Parameters with
-            `requires_grad` are trained. Frozen ones are shared too, unless they belong to a base model.
+        model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or a list of them. Parameters count
+            as frozen unless an optimizer trains them. Frozen ones are shared too, unless they belong to a base model.
         optimizer: Your optimizer, or a list of several. In a short run by epochs, see `Learner.lr_factor`.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
             which `atoll run` sets. A ticket contains the token and the syncer's certificate. For HOST:PORT
@@ -209,8 +210,10 @@ def _check_and_wrap_model(
     _check_not_joined(model)
     optimizers = optimizers_of(optimizer)
     check_optimizers(model, optimizers)
+    mark_untrained(model, optimizers, exchange_frozen=options.exchange_frozen)
     if not is_off():
         check_own_weights(optimizers)
+        check_stored_precision(model)
     copies_setting()  # This raises an error for a wrong value before anything is started.
     if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")

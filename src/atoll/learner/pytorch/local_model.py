@@ -18,6 +18,7 @@ from atoll.learner.machine.events import ApplyUpdate, CaptureSeed, ModelAction, 
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import warn_of_local_state
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
+from atoll.learner.pytorch.checks.untrained_parameters import UntrainedParameters
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
@@ -33,7 +34,7 @@ from atoll.learner.ranks.union import KEEP_NAMES, Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
 from atoll.protocol.site_link.shared_memory import SharedMemory
-from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
+from atoll.tensors.layout import FROZEN, PARAMETER, Fragment, Layout, TensorSpec
 
 
 class LocalModel:
@@ -60,6 +61,7 @@ class LocalModel:
         self.backend = backend
         self.optimizers = optimizers
         self.traits = traits_of(optimizers)
+        self.untrained = UntrainedParameters(backend.model)
         self._gpu_buffer_bytes = gpu_buffer_bytes
         self.specs = backend.specs()
         """The tensors that this rank offers, with their local names. After `attach`, those that the run has."""
@@ -124,6 +126,7 @@ class LocalModel:
         set_constants(backend.tensors, dict(self._own_constants(share.whole, constants)))
         self._layout = self._local_layout(share.whole)
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
+        self.untrained.record()
 
     def _drop_unused_specs(self, layout: Layout) -> None:
         """Forget the frozen parameters that the run has left to a base model."""
@@ -220,3 +223,5 @@ class LocalModel:
         """End an access to the model. `written` is the fragment that has changed, if any."""
         changed = () if written is None else self._layout.fragments[written].tensors
         self.backend.tensors.release(spec.name for spec in changed)
+        if any(spec.kind == FROZEN for spec in changed):
+            self.untrained.record()

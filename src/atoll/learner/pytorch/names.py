@@ -35,10 +35,12 @@ WRAPPER_ATTRIBUTES = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoin
 """Attributes in which torch.compile, FSDP, activation checkpointing and Fabric keep the wrapped module."""
 MODULE_WRAPPERS = (nn.parallel.DistributedDataParallel, nn.DataParallel)
 """Wrappers that keep the wrapped module as `module`, a name that user modules may also have."""
+UNTRAINED = "atoll_untrained"
+"""Attribute of a parameter that has `requires_grad`, but is in none of the script's optimizers."""
 
 
 class FrozenRole(Enum):
-    """How the parameters without `requires_grad` take part in a run."""
+    """How the parameters that are not trained take part in a run."""
 
     BASE = auto()
     """Not at all. Every site loads them from the same base model."""
@@ -91,6 +93,11 @@ def refs_of(model: nn.Module) -> Iterator[tuple[str, TensorRef]]:
             yield prefix + leaf, TensorRef(module, leaf, buffer=False)
         for leaf in module._buffers.keys() - module._non_persistent_buffers_set:
             yield prefix + leaf, TensorRef(module, leaf, buffer=True)
+
+
+def is_trained(tensor: Tensor) -> bool:
+    """Return whether the script trains a tensor. All other parameters count as frozen."""
+    return bool(tensor.requires_grad and not getattr(tensor, UNTRAINED, False))
 
 
 def has_address(tensor: Tensor) -> bool:
@@ -156,7 +163,7 @@ def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: FrozenRole) -> str | Non
     """Return the kind of a tensor, or None if it remains local to the learner."""
     if ref.buffer:
         return _kind_of_buffer(tensor)
-    if tensor.requires_grad or (frozen is FrozenRole.TRAINABLE and _dtype(tensor) in DTYPES):
+    if is_trained(tensor) or (frozen is FrozenRole.TRAINABLE and _dtype(tensor) in DTYPES):
         return PARAMETER
     return FROZEN if frozen is FrozenRole.OFFERED and _can_average(tensor) else None
 

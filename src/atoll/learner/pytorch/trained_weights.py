@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from atoll.learner.pytorch.flat import sample
-from atoll.learner.pytorch.optim.optimizers import is_capturing, unwrapped
+from atoll.learner.pytorch.names import is_trained
+from atoll.learner.pytorch.optim.optimizers import is_capturing, watchable
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
@@ -36,7 +37,7 @@ class TrainedWeights:
         self._after_step = self._at_boundary
         self._optimizer_steps = 0
         """Steps of all optimizers since the boundary."""
-        watched = [inner for inner in map(unwrapped, optimizers) if hasattr(inner, "register_step_post_hook")]
+        watched = watchable(optimizers)
         self._optimizer_count = len(watched)
         self._hooks = [optimizer.register_step_pre_hook(self._before_optimizer_step) for optimizer in watched]
         self._hooks += [optimizer.register_step_post_hook(self._after_optimizer_step) for optimizer in watched]
@@ -77,7 +78,7 @@ def _choose_parameters(tensors: HeldBlocks) -> dict[str, Tensor]:
     """Return up to TENSORS trainable parameters of one device, spread from the model's first to its last."""
     tensors.refresh()
     parameters = {name: tensors.tensor(name) for name in tensors}
-    names = [name for name, tensor in parameters.items() if tensor.requires_grad and _values_of(tensor).numel()]
+    names = [name for name, tensor in parameters.items() if is_trained(tensor) and _values_of(tensor).numel()]
     with_masters = [name for name in names if zero.has_master(parameters[name])]
     names = with_masters or names  # Other ranks may still be sending the values of the remaining ones.
     if not names:

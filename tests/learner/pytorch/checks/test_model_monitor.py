@@ -195,8 +195,16 @@ def test_optimizers_that_step_the_model_s_own_weights__raise_no_alarm(make, size
     assert not said(caplog)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_optimizer_with_weights_of_its_own__stops_the_site(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize(
+    ("dtype", "rounding"),
+    [
+        (torch.float32, torch.float32),
+        (torch.bfloat16, torch.bfloat16),
+        (torch.float32, torch.float8_e4m3fn),
+        (torch.bfloat16, torch.float8_e5m2),
+    ],
+)
+def test_optimizer_with_weights_of_its_own__stops_the_site(dtype: torch.dtype, rounding: torch.dtype) -> None:
     torch.manual_seed(0)
     model = nn.Linear(16, 16, dtype=dtype)
     optimizer = OwnSGD(model.parameters())
@@ -207,7 +215,7 @@ def test_optimizer_with_weights_of_its_own__stops_the_site(dtype: torch.dtype) -
     def train() -> None:
         for step in range(UPDATES_UNDONE_MAX + 5):
             master.add_(0.001 * torch.randn(16, 16))
-            model.weight.data.copy_(master)
+            model.weight.data.copy_(master.to(rounding))
             watch.after_step(step)
             watch.updates.before_update(0)
             model.weight.data.add_(0.1 * torch.randn(16, 16))

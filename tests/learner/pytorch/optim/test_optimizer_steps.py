@@ -64,6 +64,33 @@ def test_wrapped_optimizers_are_watched_too() -> None:
     assert steps.add(1, None, skipped=False) == (2, None)
 
 
+class Sharpness(torch.optim.Optimizer):
+    """Like SAM: the script calls other methods than `step`, and they step the optimizer inside."""
+
+    def __init__(self, base: torch.optim.Optimizer) -> None:
+        super().__init__(base.param_groups, {})
+        self.base_optimizer = base
+
+
+class Uninitialized(torch.optim.Optimizer):
+    """Like many versions of Lookahead, it skips the constructor, and so has no hooks."""
+
+    def __init__(self, base: torch.optim.Optimizer) -> None:
+        self.param_groups = base.param_groups
+        self.base_optimizer = base
+
+
+@pytest.mark.parametrize("wrapper", [Sharpness, Uninitialized])
+def test_steps_of_an_optimizer_inside_another__count(wrapper: type) -> None:
+    optimizer, _, model = make()
+    steps = Steps([wrapper(optimizer)])
+    for _ in range(2):
+        model(torch.ones(2)).sum().backward()
+        assert steps.add(1, None, skipped=False) is None
+        optimizer.step()
+        assert steps.add(1, None, skipped=False) == (2, None)
+
+
 def test_without_gradients_or_hooks__each_call_is_a_step() -> None:
     _, steps, _ = make()
     assert [steps.add(5, 1.0, skipped=False) for _ in range(3)] == [(5, 1.0)] * 3

@@ -49,7 +49,7 @@ def train(make: Callable[[Any], Any], caplog: pytest.LogCaptureFixture) -> list[
 
 @pytest.mark.parametrize("in_state", [False, True])
 def test_lookahead__stops_the_site(in_state: bool, caplog: pytest.LogCaptureFixture) -> None:
-    with pytest.raises(WasteError, match="keeps weights of its own"):
+    with pytest.raises(WasteError, match="overwrites merged updates: it keeps weights of its own"):
         train(lambda p: Lookahead(torch.optim.SGD(p, lr=0.1), in_state=in_state), caplog)
 
 

@@ -52,7 +52,9 @@ class Script:
         self.data = SimpleNamespace(between_epochs=False, batch_count=1, batches_per_pass=BATCHES)
         self.schedules = None
         if length is not None:
-            self.schedules = Schedules([self.optimizer], length, self.data, lambda: self.status(run or length), **options)
+            self.schedules = Schedules(
+                [self.optimizer], length, self.data, lambda: self.status(run or length), **options
+            )
             self.schedules.follow(self.scheduler, None)
 
     def status(self, length: Length) -> BoundaryStatus:

@@ -14,10 +14,11 @@ from atoll.common.host.cores import job_cores
 from atoll.errors import ConfigError, WasteError
 from atoll.learner.join import check_framework, has_lora
 from atoll.learner.notes import note_local_state
-from atoll.learner.pytorch.names import has_address, identity_of, local_names
+from atoll.learner.pytorch.names import has_address, identity_of, is_trained, local_names
 from atoll.learner.pytorch.optim.optimizers import tensors_in, unwrapped
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
+from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.pytorch.parallel.parallelism import place_in
 from atoll.tensors.layout import DTYPES, TensorSpec
 
@@ -98,12 +99,6 @@ def _check_values(name: str, parameter: Tensor) -> None:
     if dtype not in DTYPES or parameter.is_sparse:
         what = "sparse" if parameter.is_sparse else dtype
         raise ConfigError(f"parameter {name!r} is {what}; what is trained must be dense and one of {', '.join(DTYPES)}")
-    local = getattr(parameter, "_local_tensor", parameter)
-    if hasattr(local, "int_data"):  # torchao's int8 tensors report a float dtype.
-        raise ConfigError(
-            f"parameter {name!r} is stored in int8, which cannot hold a merged value; freeze it, or use torchao's "
-            "mixed-precision training"
-        )
     if zero.is_partitioned(parameter) and not zero.has_master(parameter):
         raise ConfigError(f"DeepSpeed has partitioned {name!r}, but no optimizer trains it; {zero.JOIN_AFTER}")
     if 0 in zero.shape_of(parameter):
@@ -194,21 +189,19 @@ def _has_groups(optimizer: Any) -> bool:
 
 
 def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
-    """Raise ConfigError for a trainable parameter without an optimizer, or a foreign tensor in an optimizer."""
+    """Raise ConfigError if the optimizers hold none of the model's parameters, or any other tensor."""
     if any(map(zero.is_deepspeed, optimizers)) or any(map(zero.has_master, model.parameters())):
         _check_masters(model)
         return
     optimized = tensors_in(optimizers)
     optimized_ids = {id(parameter) for parameter in optimized}
-    model_parameters = {id(parameter): (name, parameter) for name, parameter in model.named_parameters()}
-    if optimized_ids and optimized_ids.isdisjoint(model_parameters):
+    model_parameters = set(map(id, model.parameters()))
+    is_trainable = any(parameter.requires_grad for parameter in model.parameters())
+    if (optimized_ids or is_trainable) and optimized_ids.isdisjoint(model_parameters):
         raise ConfigError(
             "the optimizer holds none of the model's parameters; create it from model.parameters() once the model is "
             "final, and without master weights"
         )
-    for identity, (name, parameter) in model_parameters.items():
-        if parameter.requires_grad and identity not in optimized_ids:
-            raise ConfigError(f"parameter {name!r} is trainable but not in the optimizer; add it, or freeze it")
     for parameter in optimized:  # These may include frozen parameters, which torch skips.
         if id(parameter) not in model_parameters:
             shape = list(parameter.shape)
@@ -235,6 +228,38 @@ def check_own_weights(optimizers: list[Any]) -> None:
                 f"{type(optimizer).__name__} keeps a second copy of the weights, which the other learners' work does "
                 "not reach; use AdamW with a schedule"
             )
+
+
+def check_stored_precision(model: nn.Module) -> None:
+    """Raise WasteError for a trained tensor subclass that stores less than its dtype says, such as FP8 or int8.
+
+    It would round the run's updates away, and its optimizer usually rewrites it from master weights.
+    """
+    for name, parameter in model.named_parameters():
+        local = local_of(parameter)
+        is_subclass = type(local) not in (Tensor, nn.Parameter)
+        if is_subclass and is_trained(parameter) and not zero.is_managed(parameter) and not _keeps_values(local):
+            raise WasteError(
+                f"parameter {name!r} is a {type(local).__name__} that stores less than {local.dtype}, so it cannot "
+                "hold merged updates; freeze it, or keep it in a plain dtype and quantize only for computing"
+            )
+
+
+@torch.no_grad()
+def _keeps_values(tensor: Tensor) -> bool:
+    """Write values that need the tensor's whole precision, and return whether they come back. Restores the tensor."""
+
+    def read() -> Tensor:
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
+
+    original = read()
+    generator = torch.Generator(tensor.device).manual_seed(0)  # The script's random numbers must stay the same.
+    probe = torch.empty_like(original).normal_(generator=generator)
+    try:
+        tensor.copy_(probe)
+        return bool(torch.equal(read(), probe))
+    finally:
+        tensor.copy_(original)
 
 
 def has_peft_adapter(model: nn.Module) -> bool:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.pytorch.flat import sample
+from atoll.learner.pytorch.names import is_trained
 
 STEPS = 8
 """Number of optimizer steps during which hooks record the modules that the model calls."""
@@ -116,7 +117,7 @@ class _Signature(NamedTuple):
 def _frozen_signatures(model: nn.Module, exchanged_ids: set[int]) -> list[_Signature]:
     """Return a signature for each of up to TENSORS frozen parameters."""
     by_name = dict(model.named_parameters())
-    frozen = [by_name[name] for name in sorted(by_name) if not by_name[name].requires_grad]
+    frozen = [by_name[name] for name in sorted(by_name) if not is_trained(by_name[name])]
     frozen = [parameter for parameter in frozen if id(parameter) not in exchanged_ids]
     if not frozen:
         return []

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from atoll.errors import WasteError
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.names import has_address
+from atoll.learner.pytorch.names import has_address, is_trained
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 
 VALUES = 32
@@ -132,7 +132,7 @@ class _CopyFinder:
     """Searches all objects of the process for modules, lists and dictionaries whose tensors equal the model's."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self._trained = [parameter for parameter in model.parameters() if is_trained(parameter)]
         self._state = _state(model)
         self._orders = [self._trained, list(model.parameters()), self._state]
         """The orders in which a script may have listed the model's tensors."""

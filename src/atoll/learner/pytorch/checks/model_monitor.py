@@ -12,7 +12,7 @@ from atoll.errors import ConfigError, OptimizerError, WasteError
 from atoll.learner.join import dtypes_of_layers, warn_of_coarse_dtypes
 from atoll.learner.notes import note
 from atoll.learner.pytorch.checks.undone_updates import UndoneUpdates
-from atoll.learner.pytorch.names import ModelTensors, identity_of
+from atoll.learner.pytorch.names import ModelTensors, identity_of, is_trained
 from atoll.learner.pytorch.optim.optimizers import innermost, tensors_in
 from atoll.learner.pytorch.parallel import zero
 from atoll.tensors.layout import PARAMETER, Layout
@@ -64,7 +64,7 @@ class ModelMonitor:
 
     def _check_model(self) -> None:
         self._tensors.refresh()
-        trainable = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
+        trainable = {name: tensor for name, tensor in self._tensors.items() if is_trained(tensor) and tensor.is_leaf}
         stepped = self._stepped_optimizers
         self._stepped_optimizers = {}
         self._check_placements(trainable)

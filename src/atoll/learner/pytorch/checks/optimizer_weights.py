@@ -18,6 +18,8 @@ FIRST_STEP = 12
 """First step that is watched. Optimizers have created their state by then."""
 LAST_STEP = 64
 VALUES = 256
+ROUNDING_MAX = 0.15
+"""Largest distance of a parameter from its master weights, as a share of its norm. It allows for FP8, int8 and FP4."""
 
 
 class OptimizerWeights:
@@ -90,9 +92,8 @@ class OptimizerWeights:
             self._differed.add(index)
         elif has_moved and index in self._differed:
             raise WasteError(
-                "the optimizer keeps weights of its own and writes them into the model every few steps, as Lookahead "
-                "does: this overwrites part of the merged updates, and mixes in this learner's first weights; use "
-                "the optimizer inside it"
+                "the optimizer overwrites merged updates: it keeps weights of its own and writes them into the model "
+                "every few steps, as Lookahead does; use the optimizer inside it"
             )
 
     def _end(self) -> None:
@@ -104,13 +105,12 @@ class OptimizerWeights:
 
 
 def holds_copy(optimizers: Sequence[Any], parameter: Tensor) -> bool:
-    """Return whether an optimizer has another tensor with the parameter's present values. This waits for the device."""
+    """Return whether an optimizer has another tensor that rounds to the parameter. This waits for the device."""
     own = local_of(parameter)
     values = sample(own, VALUES).cpu()
     for held in map(local_of, _find_tensors(optimizers, set())):
         is_other = _is_plain(held) and held.numel() == own.numel() and held.data_ptr() != own.data_ptr()
-        # The tolerance allows for any way of rounding master weights to the parameter's dtype.
-        if is_other and torch.allclose(sample(held, VALUES).cpu(), values, rtol=torch.finfo(own.dtype).eps):
+        if is_other and (sample(held, VALUES).cpu() - values).norm() <= ROUNDING_MAX * values.norm():
             return True
     return False
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from atoll.learner.backend import DeviceScalar
-from atoll.learner.pytorch.optim.optimizers import unwrapped
+from atoll.learner.pytorch.optim.optimizers import unwrapped, watchable
 from atoll.learner.pytorch.parallel.zero import is_deepspeed
 
 _watchers: weakref.WeakSet[ScalerSkips] = weakref.WeakSet()
@@ -23,8 +23,7 @@ class ScalerSkips:
 
     def __init__(self, optimizers: Sequence[Any], scalar: Callable[[Any], Any]) -> None:
         self._scalar = scalar
-        inner_optimizers = map(unwrapped, optimizers)
-        self._optimizers = [inner for inner in inner_optimizers if hasattr(inner, "register_step_post_hook")]
+        self._optimizers = watchable(optimizers)
         self._was_scaled = False
         """Whether a scaler was asked to step since the last batch."""
         self._overflows: list[float | DeviceScalar] = []

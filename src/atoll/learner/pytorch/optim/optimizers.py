@@ -34,7 +34,7 @@ class OptimizerSteps:
         self._gradient_versions: list[tuple[int, int]] = []
         self.has_deepspeed = any(map(is_deepspeed, optimizers))
         self._optimizers = [unwrapped(optimizer) for optimizer in optimizers]
-        self._watched = [optimizer for optimizer in self._optimizers if hasattr(optimizer, "register_step_post_hook")]
+        self._watched = watchable(optimizers)
         for optimizer in self._watched:
             optimizer.register_step_post_hook(self._after_step)
 
@@ -121,8 +121,18 @@ def all_innermost(optimizers: Sequence[Any]) -> list[Any]:
 
 
 def with_hooks(optimizers: Sequence[Any]) -> list[Any]:
-    """Return the innermost optimizers that accept hooks. Some subclasses skip `Optimizer.__init__`, and do not."""
-    return [optimizer for optimizer in all_innermost(optimizers) if hasattr(optimizer, "_optimizer_step_post_hooks")]
+    """Return the innermost optimizers that accept hooks."""
+    return list(filter(_accepts_hooks, all_innermost(optimizers)))
+
+
+def watchable(optimizers: Sequence[Any]) -> list[Any]:
+    """Return the optimizers whose hooks show a step. A script with SAM steps only the one inside its optimizer."""
+    candidates = {id(optimizer): optimizer for optimizer in (*map(unwrapped, optimizers), *all_innermost(optimizers))}
+    return list(filter(_accepts_hooks, candidates.values()))
+
+
+def _accepts_hooks(optimizer: Any) -> bool:
+    return hasattr(optimizer, "_optimizer_step_post_hooks")  # Some subclasses skip `Optimizer.__init__`.
 
 
 def assign_to_group(group: dict[str, Any], name: str, value: Any) -> None:
