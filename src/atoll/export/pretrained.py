@@ -17,6 +17,7 @@ from atoll.common.stdio import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
 from atoll.export.from_config import lacks_weights, model_class, prepare_empty
+from atoll.export.script_config import ScriptConfig
 from atoll.plan.model_settings import RECIPE, export_conflict, program_hint
 from atoll.plugin.converters import Converter, converter_for
 from atoll.plugin.program import tokenizer_settings
@@ -110,9 +111,11 @@ def load_merged_model(file: Path, like: str, template: Path) -> Any:
     with reading(file) as weights:
         names = weights.names()
         try:
-            model = _build_model(like, template, weights)
+            model, random_names = _build_model(like, template, weights)
             trained = _trained_part(model, names)
             untrained = map_tensors(trained, weights, _inner_names(names, trained), file)
+            if valueless := random_names.intersection(untrained):
+                raise LayoutError(f"neither has values for {min(valueless)!r}")
             if not hasattr(model, "peft_config"):
                 model.float()
         except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
@@ -179,21 +182,31 @@ def _remedy_for(names: Sequence[str], hint: str | None) -> str:
     return f"Atoll has no converter for {hint}; export without --like (docs/guide/programs.md#use-the-model)"
 
 
-def _build_model(like: str, template: Path, weights: WeightFiles) -> Any:
-    """Return the model `like`. Its `save_pretrained` is needed, because that may rename tensors."""
+def _build_model(like: str, template: Path, weights: WeightFiles) -> tuple[Any, set[str]]:
+    """Return the model `like` with the script's config, and the tensors that its weights lack, such as a new head.
+
+    The model's `save_pretrained` is needed, because that may rename tensors.
+    """
     # The tensors of a Sentence Transformer have names such as "0.auto_model.embeddings.weight".
     is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in weights.names())
     if is_numbered:
-        return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
+        return import_module("sentence_transformers").SentenceTransformer(like, device="cpu"), set()
     if (template / "adapter_config.json").exists():
-        return _with_adapter(like)
-    config = _config_of(like)
+        return _with_adapter(like), set()
+    own_config = _config_of(like)
+    script_config = ScriptConfig(weights.metadata.get("settings", ""), own_config.model_type)
+    config = script_config.applied_to(own_config)
     kind = model_class(config, partial(_has_same_tensors, weights))
-    if not lacks_weights(like):
-        return kind.from_pretrained(like)
-    model = _on_meta_device(kind, config)
-    prepare_empty(model, template)
-    return model
+    random_names: set[str] = set()
+    if lacks_weights(like):
+        model = _on_meta_device(kind, config)
+        prepare_empty(model, template)
+    else:
+        options = {"ignore_mismatched_sizes": config is not own_config, "output_loading_info": True}
+        model, loading = kind.from_pretrained(like, config=config, **options)
+        random_names = {*loading["missing_keys"], *(name for name, *_ in loading["mismatched_keys"])}
+    script_config.set_generation(model)
+    return model, random_names
 
 
 def _on_meta_device(kind: Any, config: Any) -> Any:

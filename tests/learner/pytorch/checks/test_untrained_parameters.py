@@ -76,7 +76,7 @@ def train_step(model: nn.Module, optimizer: torch.optim.SGD, learner: atoll.Lear
 
 @pytest.mark.slow
 def test_in_a_run__a_late_site_gets_the_backbone__and_the_file_has_it_unchanged(start, tmp_path) -> None:
-    syncer = start("syncer", settings={"steps": 200, "interval": 4, "fragments": 2})
+    syncer = start("syncer", settings={"steps": 200, "interval": 4, "fragments": 1})
     address = address_of(syncer)
     first, first_optimizer = network()
     late, late_optimizer = network(seed=1)
