@@ -236,8 +236,8 @@ def check_stored_precision(model: nn.Module) -> None:
     It would round the run's updates away, and its optimizer usually rewrites it from master weights.
     """
     for name, parameter in model.named_parameters():
-        local = local_of(parameter)
-        is_subclass = type(local) not in (Tensor, nn.Parameter)
+        local = local_of(parameter).detach()
+        is_subclass = type(local) is not Tensor
         if is_subclass and is_trained(parameter) and not zero.is_managed(parameter) and not _keeps_values(local):
             raise WasteError(
                 f"parameter {name!r} is a {type(local).__name__} that stores less than {local.dtype}, so it cannot "
@@ -245,7 +245,6 @@ def check_stored_precision(model: nn.Module) -> None:
             )
 
 
-@torch.no_grad()
 def _keeps_values(tensor: Tensor) -> bool:
     """Write values that need the tensor's whole precision, and return whether they come back. Restores the tensor."""
 
