@@ -45,7 +45,7 @@ def test_schedule_free__trains_without_a_run(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_scheduler_that_join_did_not_get__stops_the_site(start) -> None:
     address = address_of(start("syncer", settings={"steps": 8, "interval": 4, "fragments": 1}))
     optimizer = torch.optim.SGD((model := nn.Linear(4, 4)).parameters())
-    torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)
+    _scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)
     with atoll.join(model, optimizer, address, name="a") as learner:
         optimizer.step()
         with pytest.raises(WasteError, match="does not follow the run"):

@@ -211,12 +211,21 @@ def test_a_scheduler_that_does_not_follow__stops_the_site(attribute: str | None,
 
 def test_each_optimizer__needs_its_scheduler_followed__unless_the_script_declares_its_own() -> None:
     first, second = sgd(), sgd()
-    lr.LambdaLR(second, lambda _: 1.0)
+    _unfollowed = lr.LambdaLR(second, lambda _: 1.0)
     schedules = schedules_of(first, second)
     schedules.follow(lr.StepLR(first, 9), None)
     with pytest.raises(WasteError, match=r"own_schedule=True"):
         schedules.after_step()
     schedules_of(first, second, own_schedule=True).after_step()
+
+
+def test_a_scheduler_that_the_script_has_dropped__stops_nothing__and_hides_no_later_one() -> None:
+    schedules = schedules_of(optimizer := sgd())
+    lr.StepLR(optimizer, 9)
+    schedules.after_step()
+    _later = lr.StepLR(optimizer, 9)
+    with pytest.raises(WasteError, match="does not follow the run"):
+        schedules.after_step()
 
 
 def test_the_scheduler_of_a_deepspeed_engine__must_follow_too() -> None:
