@@ -91,10 +91,13 @@ def _has_stale_mark(optimizer: Any) -> bool:
     This visits all objects, so it must not run at every step.
     """
     is_only_wrapper = getattr(vars(optimizer).get("step"), "__wrapped__", None) is type(optimizer).step
-    if not is_only_wrapper or gc.get_freeze_count():  # Frozen objects are not listed.
+    if not is_only_wrapper:
         return False
     gc.collect()
-    schedulers = (thing for thing in gc.get_objects() if issubclass(type(thing), LRScheduler))
+    objects = gc.get_objects()
+    if not any(thing is optimizer for thing in objects):  # `gc.freeze` has hidden it, and maybe its scheduler.
+        return False
+    schedulers = (thing for thing in objects if issubclass(type(thing), LRScheduler))
     counting = (scheduler for scheduler in schedulers if not isinstance(scheduler, ReduceLROnPlateau))
     return not any(getattr(scheduler, "optimizer", None) is optimizer for scheduler in counting)
 
