@@ -14,15 +14,14 @@ from atoll.cli.main import main
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.config_changes import config_changes
 from atoll.learner.pytorch.names import ModelTensors, specs_of
-from atoll.plan.model_settings import SEPARATOR, with_settings
+from atoll.plan.model_settings import conflict, with_settings
 
 LABELS = {0: "bad ;; very", 1: "fair", 2: "good"}
 
 
 def export(model: torch.nn.Module, like: Path) -> int:
     """Export what a run of this model would leave, to the folder `out` beside `like`."""
-    saved = [f"{name}={text}" for name, text in config_changes(model).items()]
-    settings = SEPARATOR.join([with_settings("", settings_of(model)), *saved])
+    settings = with_settings("", settings_of(model) | config_changes(model))
     tensors = ModelTensors(model)
     file = like.parent / "run.safetensors"
     save_file({spec.name: tensors[spec.name].detach() for spec in specs_of(model)}, file, {"settings": settings})
@@ -82,3 +81,10 @@ def test_what_the_script_has_not_set__comes_from_like__or_is_refused(base: Path,
     edit_config(other, **values)
     assert export(model, other) == status
     assert status or AutoConfig.from_pretrained(base.parent / "out").pad_token_id == 5
+
+
+def test_sites__may_differ_in_what_is_only_saved(base: Path) -> None:
+    models = (GPT2LMHeadModel.from_pretrained(base, resid_pdrop=share) for share in (0.3, 0.4))
+    first, second = (with_settings("", config_changes(model)) for model in models)
+    assert first != second
+    assert conflict(first, second) is None

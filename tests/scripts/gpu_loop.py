@@ -93,7 +93,8 @@ if on_gpu:
     idle_gpu_bytes = torch.cuda.memory_allocated()
     own_pinned_bytes = gpu_counters.pinned_bytes()
 
-learner = atoll.join(model, optimizer, steps=STEPS)
+data_group = dist.new_subgroups(1)[0] if layout == "tensor" and ranks > 1 else None
+learner = atoll.join(model, optimizer, steps=STEPS, data_group=data_group)
 costs = {"waits": 0, "pinned_bytes": 0}
 while learner.running:
     loss = train_step()

@@ -10,13 +10,14 @@ import zlib
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from atoll.plan.saved_config import SAVED
 from atoll.plan.stored_settings import with_present_names
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 SEPARATOR = " ;; "
 VALUE_LENGTH_MAX = 60
 HINT = "made by"
-"""Name of the only setting that is not compared. It names the training program or its recipe, for advice on exports."""
+"""Name of a setting that is not compared. It names the training program or its recipe, for advice on exports."""
 RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
 """MODULE:CONFIG, the name of a function that returns a program's config."""
 TAG = "compatibility_tag"
@@ -41,7 +42,7 @@ class Difference(NamedTuple):
 
 def with_settings(line: str, settings: Mapping[str, object]) -> str:
     """Append settings to a line, as many as fit. A long value is replaced by its checksum."""
-    return _with_texts(line, {name: _format_value(value) for name, value in settings.items()})
+    return _with_texts(line, {name: _format_setting(name, value) for name, value in settings.items()})
 
 
 def updated_settings(run: str, learner: str) -> str:
@@ -56,6 +57,10 @@ def _with_texts(line: str, texts: Mapping[str, str]) -> str:
         if len(extended) <= EXTRA_LENGTH_MAX and name.isprintable():
             line = extended
     return line
+
+
+def _format_setting(name: str, value: object) -> str:
+    return str(value) if name.startswith(SAVED) else _format_value(value)  # An export needs the whole value.
 
 
 def _format_value(value: object) -> str:
@@ -74,7 +79,7 @@ def differences(run: str, learner: str) -> Iterator[Difference]:
     learner_settings = parse_settings(learner)
     for name, run_value in parse_settings(run).items():
         learner_value = learner_settings.get(name, run_value)
-        if name != HINT and learner_value != run_value:
+        if name != HINT and not name.startswith(SAVED) and learner_value != run_value:
             yield Difference(name, run_value, learner_value)
 
 

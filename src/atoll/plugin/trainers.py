@@ -204,6 +204,19 @@ def _failure_mark(checkpoint: Any) -> Path:
     return Path(neighbor).parent / f".atoll-failed-{path_hash:08x}"
 
 
+def data_group_in(mesh: Any, *data_dims: str) -> Any:
+    """Return the `data_group` of a program's mesh, which may lack any of these dimensions; None without a mesh."""
+    if mesh is None:
+        return None
+    present = tuple(name for name in mesh.mesh_dim_names if name in data_dims)
+    return mesh[present] if present else torch.distributed.new_subgroups(1)[0]
+
+
+def data_group_of(accelerator: Any) -> Any:
+    """Return the `data_group` of Accelerate's tensor or context parallelism; None if it has no mesh."""
+    return data_group_in(getattr(accelerator.state, "device_mesh", None), "dp_replicate", "dp_shard")
+
+
 def has_schedule(scheduler: Any) -> bool:
     """Return whether a scheduler counts steps or epochs. Others react to a metric, and stay local."""
     is_torch = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)

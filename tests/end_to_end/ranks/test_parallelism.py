@@ -42,7 +42,6 @@ JOBS = [
     case("tp", 2, 1),
     case("replicas tp", 4, 2),
     case("fsdp tp", 4, 2, 2),
-    case("fsdp tp declared", 4, 2),
     case("hsdp tp", 8, 4, 8),
     case("any placement", 4, 1),
     case("pipeline", 2, 1),

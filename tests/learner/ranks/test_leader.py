@@ -22,7 +22,6 @@ from atoll.learner.data.sources import names_of
 from atoll.learner.exchange.action_executor import PendingCopy
 from atoll.learner.initial_weights import random_weights
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.ranks import network_probe, relay, remote_ranks, rendezvous
 from atoll.learner.ranks.follower import FollowerRank
@@ -351,14 +350,6 @@ def test_replicas_of_torchaos_training_weights__train(address: str, kind: str) -
         address, lambda _, model: [each.add_(0.01) for each in model], lambda: wrap(torch.zeros(8, 8), *settings)
     )
     assert all(torch.equal(values, results[0][0]) and values.min() > 0.5 for values, _ in results)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore")
-def test_weights_that_torchao_stores_in_int8__are_refused() -> None:
-    kind = pytest.importorskip("torchao.prototype.quantized_training.int8").Int8QuantizedTrainingLinearWeight
-    with pytest.raises(ConfigError, match="'0' is stored in int8"):
-        check_model(nn.ParameterList([nn.Parameter(kind.from_float(torch.ones(8, 8)))]))
 
 
 @pytest.mark.slow

@@ -83,6 +83,7 @@ def test_two_different_splits_of_a_tensor__are_uploaded_once(first: list[int], s
         ([holding_of(nn.Linear(2, 3)), holding_of(nn.Linear(2, 4))], r"rank 0 has bias .*\[3\], and rank 1 .*pipeline"),
         ([holding_of(nn.Linear(2, 3)), holding_of(nn.Linear(2, 3).half())], "float32.*float16"),
         ([stage("a"), stage("a"), stage("b")], "one pipeline stage has 1 data-parallel ranks and another 2"),
+        ([stage("a", averaging_ranks=2)] * 4, "DDP or FSDP2 spans 2 of 4 ranks.* data_group="),
         ([stage("a", data_place=(0, 2)), stage("a")], "data_group= has 0 or 2 ranks"),
         ([stage("a", data_place=(0, 4)), stage("a", data_place=(1, 4))], "ranks of this learner only"),
     ],
@@ -96,15 +97,12 @@ def test_ranks_that_contradict_each_other__are_refused(holdings: list[Holding], 
     ("holdings", "data_ranks"),
     [
         ([stage("a")] * 3, [0, 1, 2]),
-        ([stage("a", peers=(rank // 2,)) for rank in range(4)], [0, 0, 1, 1]),
-        ([stage("a", peers=(rank % 2,)) for rank in range(4)], [0, 1, 0, 1]),
         ([stage("embed", "a"), stage("embed", "b")] * 2, [0, 0, 1, 1]),
         ([stage("embed"), stage("embed"), stage("embed", "b"), stage("embed", "b")], [0, 1, 0, 1]),
         ([stage("router", "experts.0"), stage("router", "experts.1")], [0, 1]),
-        ([stage("ab"[rank // 4], peers=(rank // 2,)) for rank in range(8)], [0, 0, 1, 1] * 2),
         ([stage("a", data_place=(rank // 2, 2)) for rank in range(4)], [0, 0, 1, 1]),
     ],
-    ids=["replicas", "tp", "outer tp", "stages", "a stage of one tensor", "experts", "3D", "declared"],
+    ids=["replicas", "stages", "a stage of one tensor", "experts", "declared"],
 )
 def test_data_parallel_dimension(holdings: list[Holding], data_ranks: list[int]) -> None:
     roles = assign_roles(holdings)

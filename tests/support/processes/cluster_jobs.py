@@ -242,10 +242,11 @@ def _meshes(net: Net, how: str, count: int) -> Job:
         _tensor_parallel(net, mesh["tp"])
     if "ddp" in how:
         return Job(nn.parallel.DistributedDataParallel(net), {"data_group": mesh["shards"]})
+    declared = {"data_group": mesh["replicas", "shards"]} if "tp" in how else {}
     if "sdp" not in how:
-        return Job(net, reduce=_averaging(net, mesh.get_group("shards")))
+        return Job(net, declared, _averaging(net, mesh.get_group("shards")))
     _fully_shard(net, mesh["replicas", "shards"] if "hsdp" in how else mesh["shards"])
-    return Job(net, {"data_group": mesh["shards"]} if "declared" in how else {})
+    return Job(net, declared)
 
 
 def _any_placement(net: Net) -> Job:
@@ -259,7 +260,7 @@ def _any_placement(net: Net) -> Job:
         up = layer.up
         up.weight = nn.Parameter(distribute_tensor(up.weight.detach(), mesh, placements, src_data_rank=None))
         up.forward = lambda x, up=up: nn.functional.linear(x, up.weight.full_tensor(), up.bias)
-    return Job(net)
+    return Job(net, {"data_group": dist.new_subgroups(1)[0]})
 
 
 def _experts(net: Net, how: str, count: int) -> Job:
@@ -271,8 +272,8 @@ def _experts(net: Net, how: str, count: int) -> Job:
     if "dtensor" in how:
         own = distribute_tensor(mixture.experts.detach(), _mesh(ep=count), [Shard(0)], src_data_rank=None)
     mixture.experts = own if "list" in how else nn.Parameter(own.detach().clone())
-    declared = {} if "dtensor" in how or "undeclared" in how else {"experts": {"*.experts": dist.group.WORLD}}
-    return Job(net, declared, _averaging(net))
+    declared = {"data_group": dist.group.WORLD} if "dtensor" in how else {"experts": {"*.experts": dist.group.WORLD}}
+    return Job(net, {} if "undeclared" in how else declared, _averaging(net))
 
 
 def _stage(net: Net, index: int, count: int) -> Net:
@@ -376,6 +377,7 @@ def rank(
         patch.object(LearnerFragment, "count_decay", lambda _, decay: emit("decay", by_name=decay)).start()
     try:
         if load:
+            job.arguments.pop("data_group", None)
             atoll.load(job.model, load, **job.arguments)
         else:
             options = atoll.JoinOptions(**join or {})

@@ -302,6 +302,7 @@ def rank(
             address,
             name=name or None,
             process_group=process_group,
+            data_group=dist.new_subgroups(1)[0] if how == "tp" and count > 1 else None,
             timeout_s=40.0,
             options=atoll.JoinOptions(step_log_dir=step_log_dir, **(join or {})),
         )

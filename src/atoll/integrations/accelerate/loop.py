@@ -26,6 +26,7 @@ from atoll.plugin.program import Program, wrap
 from atoll.plugin.trainer_recipe import fetch_trainer_recipe
 from atoll.plugin.trainers import (
     batch_size,
+    data_group_of,
     has_schedule,
     learner_name,
     mark_checkpoint_on_failure,
@@ -94,7 +95,12 @@ def _join(accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any
         options={"loss_scaling": accelerator.scaler is not None},
     )
     steps_per_epoch = math.ceil(batch_count(loader) / accumulation)
-    arguments = {"steps_per_epoch": steps_per_epoch, **given, "name": learner_name(given.get("name"))}
+    arguments = {
+        "steps_per_epoch": steps_per_epoch,
+        "data_group": data_group_of(accelerator),
+        **given,
+        "name": learner_name(given.get("name")),
+    }
     learner = program.join(atoll.join, model, accelerator._optimizers, **arguments)
     for wrapper in accelerator._schedulers:
         if has_schedule(wrapper.scheduler):

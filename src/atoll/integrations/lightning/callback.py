@@ -43,6 +43,7 @@ from atoll.plugin.trainers import (
     batch_size,
     check_checkpoint,
     claim_folder,
+    data_group_in,
     has_schedule,
     learner_name,
     mark_failure,
@@ -236,9 +237,11 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         program = self._describe_program(trainer, module, loaders)
         steps_per_epoch = math.ceil(loader_batches / trainer.accumulate_grad_batches)
         resumed_step = math.ceil(trainer.global_step / len(trainer.optimizers))
+        mesh = trainer.strategy.device_mesh if _is_a(trainer.strategy, "ModelParallelStrategy") else None
         arguments = {
             "steps_per_epoch": steps_per_epoch,
             "resumed_step": resumed_step,
+            "data_group": data_group_in(mesh, "data_parallel"),
             **self._arguments,
             "name": self._name,
         }
@@ -260,6 +263,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
                 "accumulation": self._accumulation,
                 "loss_scaling": str(trainer.precision) == "16-mixed",
                 "exchange_frozen": self._unfreezes(trainer, module),
+                "own_schedule": _has_rate_callback(trainer),
             },
             title=f"Lightning's Trainer of {type(module).__name__}",
             announces=self._is_attached and trainer.is_global_zero,
@@ -518,6 +522,11 @@ def _is_a(part: Any, *names: str) -> bool:
 
 def _callbacks_of_class(trainer: Any, *names: str) -> list[Any]:
     return [callback for callback in trainer.callbacks if _is_a(callback, *names)]
+
+
+def _has_rate_callback(trainer: Any) -> bool:
+    """Return whether one of Lightning's callbacks sets the learning rate, which it does in an epoch of the run."""
+    return bool(_callbacks_of_class(trainer, "StochasticWeightAveraging", "BaseFinetuning", "LearningRateFinder"))
 
 
 def _has_own_accumulation(trainer: Any) -> bool:

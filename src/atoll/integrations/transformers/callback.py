@@ -45,6 +45,7 @@ from atoll.plugin.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
+    data_group_of,
     has_schedule,
     learner_name,
     mark_failure,
@@ -252,6 +253,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         arguments = {
             "steps_per_epoch": epoch_steps,
             "resumed_step": resumed_step,
+            "data_group": data_group_of(self._trainer.accelerator),
             **self._arguments,
             "name": self._name,
         }

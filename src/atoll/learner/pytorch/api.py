@@ -57,7 +57,14 @@ class Learner(TorchLearner):
         self._has_surplus_batch = False
         """Whether `batches` has yielded a batch after the end of the run."""
         self._warned_of_epochs = False
-        self._schedules = Schedules(local.optimizers, arguments.recipe_length, self._data_order, lambda: rank.status)
+        self._schedules = Schedules(
+            local.optimizers,
+            arguments.recipe_length,
+            self._data_order,
+            lambda: rank.status,
+            model=local.backend.model,
+            own_schedule=arguments.options.own_schedule,
+        )
         self._undone = UndoneState(local.optimizers, self._state_origin, self._warm_up_again)
         self._undone.check()
         self._adjust_hyperparameters()

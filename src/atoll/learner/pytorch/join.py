@@ -34,6 +34,7 @@ from atoll.learner.pytorch.checks.arguments import (
     warn_of_environment,
 )
 from atoll.learner.pytorch.checks.settings import settings_of
+from atoll.learner.pytorch.config_changes import config_changes
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.data.workers import protect_workers
 from atoll.learner.pytorch.frozen import frozen_role, mark_untrained
@@ -167,7 +168,7 @@ def join(
         torch_scheduler(scheduler)
     model = module_of(model)
     if isinstance(model, nn.Module):
-        arguments = replace(arguments, settings=settings_of(model))
+        arguments = replace(arguments, settings=settings_of(model) | config_changes(model))
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     build_local_model = partial(
         _check_and_wrap_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group

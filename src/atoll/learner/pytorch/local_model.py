@@ -25,6 +25,7 @@ from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import set_constants
 from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
+from atoll.learner.pytorch.parallel.data_group import averaging_ranks
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
@@ -80,7 +81,7 @@ class LocalModel:
             blocks += held.blocks(own.name, whole.name)
         own_names = set(map(held.names.name, held))
         tied = tuple((name, name in own_names) for name in held.names.tied_names)
-        return Holding(self._whole_specs, tuple(blocks), data_place=data_place, tied=tied)
+        return Holding(self._whole_specs, tuple(blocks), averaging_ranks(self.backend.model), data_place, tied)
 
     def attach(
         self,

@@ -2,7 +2,7 @@
 
 import re
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
@@ -26,8 +26,8 @@ class Holding:
     tensors: tuple[TensorSpec, ...]
     """Its tensors, with their names and shapes in the whole model."""
     blocks: tuple[Block, ...]
-    peers: tuple[int, ...] = ()
-    """Labels of its tensor-parallel groups. Ranks with a label in common see the same batch."""
+    averaging_ranks: int = 0
+    """Number of ranks over which DDP or FSDP2 averages its gradients; 0 if it has neither."""
     data_place: tuple[int, int] | None = None
     """Its position in the script's `data_group`, and the size of that group."""
     tied: tuple[tuple[str, bool], ...] = ()
@@ -199,19 +199,23 @@ def data_ranks_of(holdings: Sequence[Holding]) -> list[int]:
     if any(holding.data_place for holding in holdings):
         return _declared_data_ranks([holding.data_place for holding in holdings])
     pipeline_stages = _components(map(_pipeline_stage_keys, holdings))
-    replicas = _components(holding.peers for holding in holdings)
-    # Within each pipeline stage, the replicas are numbered in the order of their first ranks.
-    numbers_by_pipeline_stage: dict[int, dict[int, int]] = defaultdict(dict)
+    stage_sizes: Counter[int] = Counter()
     data_ranks = []
-    for pipeline_stage, replica in zip(pipeline_stages, replicas, strict=True):
-        numbers = numbers_by_pipeline_stage[pipeline_stage]
-        data_ranks.append(numbers.setdefault(replica, len(numbers)))
-    counts = sorted({len(numbers) for numbers in numbers_by_pipeline_stage.values()})
+    for pipeline_stage in pipeline_stages:
+        data_ranks.append(stage_sizes[pipeline_stage])
+        stage_sizes[pipeline_stage] += 1
+    counts = sorted(set(stage_sizes.values()))
     if len(counts) > 1:
         raise ConfigError(
             f"one pipeline stage has {counts[0]} data-parallel ranks and another {counts[-1]}; pass the group of ranks "
             "with different batches as data_group="
         )
+    for holding in holdings:
+        if 0 < holding.averaging_ranks < counts[0]:
+            raise ConfigError(
+                f"DDP or FSDP2 spans {holding.averaging_ranks} of {counts[0]} ranks, and the others may share their "
+                "batches or not; pass the group of ranks with different batches as data_group="
+            )
     return data_ranks
 
 

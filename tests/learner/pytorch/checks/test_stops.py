@@ -50,3 +50,15 @@ def test_a_scheduler_that_join_did_not_get__stops_the_site(start) -> None:
         optimizer.step()
         with pytest.raises(WasteError, match="does not follow the run"):
             learner.step(1)
+
+
+@pytest.mark.slow
+def test_a_scheduler_that_reads_the_runs_progress__trains_once_it_is_declared(start) -> None:
+    address = address_of(start("syncer", settings={"steps": 8, "interval": 4, "fragments": 1}))
+    optimizer = torch.optim.SGD((model := nn.Linear(4, 4)).parameters())
+    with atoll.join(model, optimizer, address, name="a", options=atoll.JoinOptions(own_schedule=True)) as learner:
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1 - learner.progress)
+        while learner.running:
+            optimizer.step()
+            scheduler.step()
+            learner.step(1)
