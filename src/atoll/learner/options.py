@@ -65,6 +65,8 @@ class JoinOptions:
     """The argument `by` that a trainer passes to `learner.batches`. A loop of your own passes that itself."""
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
+    own_schedule: bool = False
+    """The script's own schedule reads the run's progress, so a scheduler need not follow the run. Only for PyTorch."""
     tiny_steps: bool | None = None
     """Let a new run exchange fp32, unless its `bits` are set. Default: if the stated `lr` is at most 2e-6, and the
     weights are not in bf16."""

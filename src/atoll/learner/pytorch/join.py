@@ -27,23 +27,26 @@ from atoll.learner.pytorch.checks.arguments import (
     check_model,
     check_optimizers,
     check_own_weights,
+    check_stored_precision,
     limit_threads,
     name_of_rank,
     optimizers_of,
     warn_of_environment,
 )
 from atoll.learner.pytorch.checks.settings import settings_of
+from atoll.learner.pytorch.config_changes import config_changes
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.data.workers import protect_workers
-from atoll.learner.pytorch.frozen import frozen_role
+from atoll.learner.pytorch.frozen import frozen_role, mark_untrained
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.optim.hyperparameters import warn_of_fixed_lr
 from atoll.learner.pytorch.optim.schedules import torch_scheduler
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import Group, group_of
+from atoll.learner.pytorch.parallel.data_group import data_place_of
 from atoll.learner.pytorch.parallel.local_tensors import reshard
-from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, place_in
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of
 from atoll.learner.pytorch.solo import SoloLearner
 from atoll.learner.ranks.base_parts import signatures_of
 from atoll.learner.ranks.blocks import Share
@@ -102,8 +105,8 @@ def join(
     With `ATOLL_JOIN=off`, there is no run: the script trains alone, with its whole batch.
 
     Args:
-        model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or a list of them. Parameters with
-            `requires_grad` are trained. Frozen ones are shared too, unless they belong to a base model.
+        model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or a list of them. Parameters count
+            as frozen unless an optimizer trains them. Frozen ones are shared too, unless they belong to a base model.
         optimizer: Your optimizer, or a list of several. In a short run by epochs, see `Learner.lr_factor`.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
             which `atoll run` sets. A ticket contains the token and the syncer's certificate. For HOST:PORT
@@ -124,7 +127,8 @@ def join(
             restart when sites come or go.
         resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
             `ATOLL_JOIN=off`, and at the start of a run with `--adopt`, so does the schedule.
-        scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
+        scheduler: Your learning rate scheduler, which then follows the run. See `Learner.follow`. One that does not
+            follow it stops the site, unless you set `JoinOptions.own_schedule`.
         name: Name of this learner in the run. Default: `ATOLL_NAME`, or one made of the host's name.
         shared: Set this to False on all learners if each has its own data. They then have equal weights in the merges,
             however fast they are.
@@ -132,8 +136,8 @@ def join(
             on all learners or on none.
         process_group: The ranks of this learner, as a process group or a mesh of one dimension. Default: all ranks of
             `torch.distributed`. All of them call `join` and are one learner (docs/guide/multi-gpu.md).
-        data_group: The ranks that read different batches, as a process group or a mesh of one dimension. Default:
-            inferred from the model's meshes and pipeline stages.
+        data_group: The ranks that read different batches, as a process group or a mesh. Default: all ranks of a
+            pipeline stage. Tensor, context and expert parallelism on a mesh need this argument.
         experts: Plain tensors that differ between ranks, such as `{"*.experts": expert_group}`. Each pattern names
             modules or parameters that are split evenly over the ranks of its group. The entries of a `ModuleList` are
             numbered across the ranks; all other tensors are concatenated along their first dimension.
@@ -165,7 +169,7 @@ def join(
         torch_scheduler(scheduler)
     model = module_of(model)
     if isinstance(model, nn.Module):
-        arguments = replace(arguments, settings=settings_of(model))
+        arguments = replace(arguments, settings=settings_of(model) | config_changes(model))
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     build_local_model = partial(
         _check_and_wrap_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group
@@ -209,15 +213,16 @@ def _check_and_wrap_model(
     _check_not_joined(model)
     optimizers = optimizers_of(optimizer)
     check_optimizers(model, optimizers)
+    mark_untrained(model, optimizers, exchange_frozen=options.exchange_frozen)
     if not is_off():
         check_own_weights(optimizers)
+        check_stored_precision(model)
     copies_setting()  # This raises an error for a wrong value before anything is started.
     if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
     frozen = frozen_role(model, exchange_frozen=options.exchange_frozen)
     backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=frozen)
-    data_place = None if data_group is None else place_in("data_group", data_group)
-    local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)
+    local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place_of(model, data_group))
     if not is_off():
         local.sample_base(options.local_frozen)
     if leads:

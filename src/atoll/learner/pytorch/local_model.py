@@ -19,13 +19,14 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import warn_of_local_state
 from atoll.learner.pytorch.checks.base_samples import sample_base
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
+from atoll.learner.pytorch.checks.untrained_parameters import UntrainedParameters
 from atoll.learner.pytorch.constants import Constants, HeldConstant
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
-from atoll.learner.pytorch.parallel.parallelism import batch_peers
+from atoll.learner.pytorch.parallel.data_group import averaging_ranks
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
@@ -36,7 +37,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ConstantPart
 from atoll.protocol.plan import Plan
 from atoll.protocol.site_link.shared_memory import SharedMemory
-from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
+from atoll.tensors.layout import FROZEN, PARAMETER, Fragment, Layout, TensorSpec
 
 
 class LocalModel:
@@ -63,6 +64,7 @@ class LocalModel:
         self.backend = backend
         self.optimizers = optimizers
         self.traits = traits_of(optimizers)
+        self.untrained = UntrainedParameters(backend.model)
         self._gpu_buffer_bytes = gpu_buffer_bytes
         self.specs = backend.specs()
         """The tensors that this rank offers, with their local names. After `attach`, those that the run has."""
@@ -79,10 +81,9 @@ class LocalModel:
         blocks = []
         for own, whole in zip(self.specs, self._whole_specs, strict=True):
             blocks += held.blocks(own.name, whole.name)
-        peers = batch_peers(self.backend.model)
         own_names = set(map(held.names.name, held))
         tied = tuple((name, name in own_names) for name in held.names.tied_names)
-        return Holding(self._whole_specs, tuple(blocks), tuple(peers), data_place, tied)
+        return Holding(self._whole_specs, tuple(blocks), averaging_ranks(self.backend.model), data_place, tied)
 
     def sample_base(self, local_frozen: Sequence[str]) -> None:
         """Add samples of the frozen parameters to `holding`, except for those that match these patterns."""
@@ -134,6 +135,7 @@ class LocalModel:
         self._constants = Constants(backend.tensors, list(self._own_constants(share.whole, constants)))
         self._layout = self._local_layout(share.whole)
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
+        self.untrained.record()
 
     def _drop_unused_specs(self, layout: Layout) -> None:
         """Forget the frozen parameters that the run has left to a base model."""
@@ -235,3 +237,5 @@ class LocalModel:
         """End an access to the model. `written` is the fragment that has changed, if any."""
         changed = () if written is None else self._layout.fragments[written].tensors
         self.backend.tensors.release(spec.name for spec in changed)
+        if any(spec.kind == FROZEN for spec in changed):
+            self.untrained.record()
