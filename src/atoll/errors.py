@@ -181,6 +181,12 @@ class DataKindError(ConfigError):
     ending = Ending.REFUSED
 
 
+class OtherDataError(DataKindError):
+    """The script's first data is not in the run's plan. `atoll run` retries it, because the owner may confirm it."""
+
+    ending = Ending.OTHER_PLAN
+
+
 class OptimizerError(ConfigError):
     """Raised by `step`: the optimizer updates tensors other than those that Atoll exchanges."""
 

@@ -63,7 +63,7 @@ def test_a_restarted_loop__ends_with_the_run(start: Start, tmp_path: Path, monke
     train(script, tmp_path, fail_at=48)
     positions = train(script, tmp_path)
     assert 0 < positions[0] < 95 <= positions[-1]
-    assert ("same batches as before its restart" in caplog.text) != seeded
+    assert "same batches" not in caplog.text, "Atoll reseeds a script that has not done so itself"
     assert "scheduler" not in caplog.text
     assert served.wait() == 0
     saved = torch.load(tmp_path / "a/model.pt")

@@ -326,21 +326,6 @@ def test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one(
     await_health(world)
 
 
-def test_a_site_with_other_data__is_restarted_with_the_same() -> None:
-    world = make_world(equal(2))
-
-    def read(**data_by_name: str) -> None:
-        advance(world, 3)
-        for member in world.syncer.core.roster.ready():
-            member.data.identity = data_by_name[member.session.name]
-
-    read(l0="web", l1="code")
-    assert "restart those that you change" in await_alert(world, ProblemKind.OTHER_DATA)
-    restart(world, "l1")
-    read(l0="web", l1="web")
-    await_health(world)
-
-
 # ------------------------------------------------------------ the first model
 
 RESUMED = half_trained(loaded_weights("step-400"), 400, 100_000, "")
@@ -478,7 +463,6 @@ FOLLOWED_BY: dict[Kind, str] = {
     ProblemKind.SKIPPED_STEPS: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
     ProblemKind.SITE_NETWORK: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
     ProblemKind.REPEATS: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
-    ProblemKind.OTHER_DATA: "test_a_site_with_other_data__is_restarted_with_the_same",
     ProblemKind.UNUSED_CHECKPOINT: "test_an_unused_checkpoint__begins_a_new_run",
     ProblemKind.OTHER: "test_a_final_checkpoint_that_cannot_be_saved",
     ProblemKind.SHARD: "test_a_frozen_shard__is_not_blamed_on_the_sites",

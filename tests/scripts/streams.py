@@ -1,4 +1,4 @@
-"""Trains on a stream, and records its rows: streams.py litdata|tokens|mix|fabric|ignored|seeded|generator FOLDER."""
+"""Trains on a stream, and records its rows: streams.py litdata|tokens|mix|fabric|ignored|seeded|undivided FOLDER."""
 
 import itertools
 import json
@@ -47,9 +47,7 @@ def main():
     torch.manual_seed(0)
     model = torch.nn.Linear(1, 2)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.0 if "RANK" in os.environ else 1e-3)
-    loader = DataLoader(Numbers(), BATCH_ROWS) if KIND in ("ignored", "seeded", "generator") else lit_loader()
-    if KIND == "generator":
-        loader = iter(loader)
+    loader = DataLoader(Numbers(), BATCH_ROWS) if KIND in ("ignored", "seeded", "undivided") else lit_loader()
     if KIND == "fabric":
         from lightning.fabric import Fabric
 
@@ -58,13 +56,14 @@ def main():
         loader = fabric.setup_dataloaders(loader)
 
     with atoll.join(model, optimizer, steps=100) as learner:
-        for batch in learner.batches(loader):
+        for batch in loader if KIND == "undivided" else learner.batches(loader):
             with open(f"{learner.name}.{os.environ.get('RANK', 0)}.rows", "a") as file:
                 print(json.dumps(batch[:, 0].tolist()), file=file)
             model(batch[:, :1] / 1e7).sum().backward()
             optimizer.step()
             time.sleep(0.02)
-            learner.step(BATCH_ROWS)
+            if not learner.step(BATCH_ROWS):
+                break
 
 
 if __name__ == "__main__":

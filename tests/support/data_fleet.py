@@ -26,7 +26,7 @@ from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.site_link.agent_messages import MessageReceived
-from atoll.storage.tape.records import NoticeLine, ProblemsLine
+from atoll.storage.tape.records import DataPlanLine, NoticeLine, ProblemsLine
 from tests.support.syncer_bench import Bench
 
 WAIT_S = 1.0
@@ -221,6 +221,11 @@ class Fleet:
         """The lasting problems that the status shows."""
         lines = self.bench.written(ProblemsLine)
         return list(lines[-1].problems) if lines else []
+
+    def confirm_data(self, *setters: str) -> None:
+        """Let the next of these sites set the run's data, as the owner's command does."""
+        context = self.bench.core._ctx
+        context.write(DataPlanLine(context.now_ns, context.data.plan._replace(setters=setters)))
 
     def train(self, make: Callable[[], Any], plans: list[tuple[int, int, float]], **site: int) -> Counter[int]:
         """Return how often each row was trained on. plans: one value of SESSION_PLANS."""

@@ -23,8 +23,8 @@ class Resume:
 
     After a pause, its waiting syncers and sites go on by themselves.
 
-    To change the batch, length, schedule, optimizer, sequence length or RoPE, edit the sites' configs, and then give
-    --new-recipe. The sites restart, and this command shows what they now propose. Once you confirm that, the run
+    To change the batch, length, schedule, optimizer, data, sequence length or RoPE, edit the sites' configs, and then
+    give --new-recipe. The sites restart, and this command shows what they now propose. Once you confirm that, the run
     continues at the same number of tokens. If the recipe is in a script's flags, first restart each site's `atoll run`
     with the new flags. `atoll rollback` undoes a change.
     """

@@ -7,10 +7,11 @@ ATTACH = "ATOLL_ATTACH"
 """Environment variable with the number of the train() or fit() call that joins the run; usually 1. If it is empty,
 Atoll does not attach to Trainers. `atoll.join` removes it, so that no other Trainer joins a second time."""
 
-# These environment variables carry --private-data, --data-weight, --divide-by and --gpu-buffer-limit.
+# These environment variables carry --private-data, --data-weight, --divide-by, --no-verify-data and --gpu-buffer-limit.
 PRIVATE_DATA = "ATOLL_PRIVATE_DATA"
 DATA_WEIGHT = "ATOLL_DATA_WEIGHT"
 DIVIDE_BY = "ATOLL_DIVIDE_BY"
+NO_VERIFY_DATA = "ATOLL_NO_VERIFY_DATA"
 GPU_BUFFER_LIMIT = "ATOLL_GPU_BUFFER_LIMIT"
 
 OWN_GPUS = "ATOLL_OWN_GPUS"
@@ -40,6 +41,11 @@ def own_folder(folder: str | os.PathLike[str], name: str) -> str:
     if name in Path(folder).parts[-2:]:
         return os.fspath(folder)
     return os.path.join(folder, name)
+
+
+def verifies_data() -> bool:
+    """Return whether the run compares this learner's data, as it does without `--no-verify-data`."""
+    return not os.environ.get(NO_VERIFY_DATA)
 
 
 def shares_data() -> bool:

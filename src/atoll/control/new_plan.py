@@ -31,6 +31,7 @@ from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory import plan_review
 from atoll.storage.directory.plan_review import Review
 from atoll.storage.tape.files import load_past
+from atoll.storage.tape.records import RefusalLine
 from atoll.syncer.persistence.takeover import fence_last_syncer, has_any_syncer
 from atoll.syncer.service.continuation import TICKETS_EXPIRED
 from atoll.syncer.serving.refusal_log import REPEAT_NS
@@ -52,6 +53,8 @@ class KnownSites(NamedTuple):
     refused: dict[str, Proposal]
     """The proposals with which sites were refused, if they have not joined since."""
     everyone: frozenset[str]
+    with_other_data: frozenset[str]
+    """Those that were refused for their data. A script opens that only after it has joined, so no answer shows it."""
 
 
 class Answers(NamedTuple):
@@ -97,8 +100,8 @@ class NewPlan:
         self.run.wait_while(self.run.has_syncer, warn)
         idle_run = self._idle_run()
         plan = change.without_sites()
-        self._confirm(change, plan)
-        self._store(idle_run, plan)
+        self._confirm(change, plan, data_setters=())
+        self._store(idle_run, plan, data_setters=())
         print(TICKETS_EXPIRED)
         print(
             "if the configs have other edits, start the syncer and the sites, and repeat this command without options"
@@ -107,13 +110,13 @@ class NewPlan:
     def _commit_after(self, review: Review, before: KnownSites) -> None:
         answers = self._ask_sites(review, before)
         change = self._change()
-        plan = self._choose(change, answers)
+        plan, data_setters = self._choose(change, answers)
         self._compare_rates(review)
-        self._confirm(change, plan)
+        self._confirm(change, plan, data_setters)
         idle_run = self._paused_run(review)
         if self._change() != change:  # For example, by a rollback.
             raise RunError(MOVED_ON)
-        self._store(idle_run, plan)
+        self._store(idle_run, plan, data_setters)
 
     # ------------------------------------------------------------ the run
 
@@ -146,9 +149,9 @@ class NewPlan:
             )
         return idle_run
 
-    def _store(self, idle_run: IdleRun, plan: Plan) -> None:
+    def _store(self, idle_run: IdleRun, plan: Plan, data_setters: tuple[str, ...]) -> None:
         with _explaining_failed_write():
-            reopened = idle_run.change_plan(plan)
+            reopened = idle_run.change_plan(plan, data_setters)
         assert reopened.stage is not None
         print(reopened.stage.text)
         refresh_summary(self.run.location)
@@ -228,7 +231,7 @@ class NewPlan:
         sessions = {name: session for name, session in view.newest_sessions().items() if session.end is None}
         paused = {name for name in sessions if view.history.reason_of(name).code is ReasonCode.PAUSED}
         online = {name for name, session in sessions.items() if session.state.is_online}
-        refusals = {name: line for name, line in view.alerts.refusals.items() if line.proposal is not None}
+        refusals = {name: line for name, line in view.alerts.refusals.items() if _awaits_owner(line)}
         retrying = {name for name, line in refusals.items() if view.age_s(line.now_ns) < RETRYING_S}
         restarted = _restarted_in_this_stage(view) - refusals.keys()
         return KnownSites(
@@ -236,6 +239,7 @@ class NewPlan:
             retrying=frozenset(retrying | restarted),
             refused={name: line.proposal for name, line in refusals.items() if line.proposal is not None},
             everyone=frozenset(sessions.keys() | refusals.keys() | restarted),
+            with_other_data=frozenset(name for name, line in refusals.items() if line.has_other_data),
         )
 
     def _missing(self, known: KnownSites, proposals: dict[str, Proposal], expected: int) -> str:
@@ -274,7 +278,7 @@ class NewPlan:
         if self.right_site in refused and self.right_site not in proposals:
             print(f"{self.right_site} has not answered, so this is the config with which it was last refused")
             proposals[self.right_site] = refused[self.right_site]
-        candidates = change.candidates(proposals)
+        candidates = change.candidates(proposals, answers.known.with_other_data)
         for candidate in candidates:
             print(f"  {candidate}")
         absent = answers.known.everyone - proposals.keys()
@@ -282,22 +286,24 @@ class NewPlan:
             print(f"  {', '.join(sorted(absent))}: no answer")
         return candidates
 
-    def _choose(self, change: PlanChange, answers: Answers) -> Plan:
-        """Return the plan on which the sites agree, or the one that the owner names."""
+    def _choose(self, change: PlanChange, answers: Answers) -> tuple[Plan, tuple[str, ...]]:
+        """Return the plan on which the sites agree or that the owner names, and the sites that may set its data."""
         candidates = self._show(change, answers)
         silent = answers.silent
         if self.right_site is not None:
-            return plan_of_site(candidates, self.right_site)
+            return plan_of_site(candidates, self.right_site), (self.right_site,)
         if silent and (self.is_confirmed or not candidates):  # Only the sites with an old config may have answered.
             raise ConfigError(
                 f"{silent} did not answer in {duration(self.wait_s)}; check the sites' logs, raise --wait, name the "
                 "right site with --from-site NAME, or ask no site with --wait 0"
             )
         if not candidates:
-            return self._plan_without_answers(change, answers.known)
+            return self._plan_without_answers(change, answers.known), ()
         if len(candidates) > 1:
-            return plan_of_site(candidates, self._ask_for_site(candidates))
-        return plan_of_site(candidates, candidates[0].sites[0])
+            site = self._ask_for_site(candidates)
+            return plan_of_site(candidates, site), (site,)
+        sites = candidates[0].sites
+        return plan_of_site(candidates, sites[0]), sites
 
     def _compare_rates(self, review: Review) -> None:
         """Show the sites' learning rates. They are no part of the plan, so no site is refused for them later."""
@@ -329,9 +335,10 @@ class NewPlan:
             raise ConfigError("the sites disagree; name the one with the right config with --from-site NAME")
         return self._ask(f"the sites disagree; which has the right config, such as {candidates[0].sites[0]}?")
 
-    def _confirm(self, change: PlanChange, plan: Plan) -> None:
+    def _confirm(self, change: PlanChange, plan: Plan, data_setters: tuple[str, ...]) -> None:
         progress = min(1.0, change.position.progress_under(plan))
         print(f"the new plan is {self._describe(plan)}; it continues {describe_position(plan, progress)}")
+        print(f"its data is that of {_describe_setters(data_setters)}")
         if not self.is_confirmed and self._ask("commit it? [y/N]").lower() not in ("y", "yes"):
             raise ConfigError("the new plan was not confirmed; correct the configs, and repeat the command")
 
@@ -343,6 +350,16 @@ class NewPlan:
         if not readable:
             raise ConfigError(f"no answer came within {duration(limit_s)}; repeat the command")
         return sys.stdin.readline().strip()
+
+
+def _describe_setters(sites: tuple[str, ...]) -> str:
+    if len(sites) == 1:
+        return sites[0]
+    return f"the first of {', '.join(sites)} to open any" if sites else "the first site to open any"
+
+
+def _awaits_owner(refusal: RefusalLine) -> bool:
+    return refusal.proposal is not None or refusal.has_other_data
 
 
 def _restarted_in_this_stage(view: RunView) -> set[str]:

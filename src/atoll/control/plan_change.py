@@ -1,6 +1,6 @@
 """Compares the sites' proposals for a run's next plan, for `atoll resume --new-recipe`. Pure."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -44,11 +44,13 @@ class PlanChange:
         """Return the plan that follows from the options alone. Raises ConfigError if the run cannot continue so."""
         return self._checked(plan_with_options(self.present, self.given))
 
-    def candidates(self, proposals: Mapping[str, Proposal]) -> list[Candidate]:
+    def candidates(self, proposals: Mapping[str, Proposal], with_other_data: Container[str] = ()) -> list[Candidate]:
         """Return one candidate for each group of sites that agree."""
         groups: dict[object, Candidate] = {}
         for site, proposal in proposals.items():
             plan, text = self._evaluate(proposal)
+            if site in with_other_data:
+                text += "; its last start had other data than the run"
             key = text if plan is None else (text, plan.length)
             group = groups.get(key, Candidate((), plan, text))
             groups[key] = group._replace(sites=(*group.sites, site))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from atoll.common.files.bucket import Location
 from atoll.common.options import advanced, argument, option
-from atoll.common.script_state import ATTACH, DATA_WEIGHT, DIVIDE_BY, GPU_BUFFER_LIMIT, PRIVATE_DATA
+from atoll.common.script_state import ATTACH, DATA_WEIGHT, DIVIDE_BY, GPU_BUFFER_LIMIT, NO_VERIFY_DATA, PRIVATE_DATA
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError
 from atoll.launcher.environment import gpus_of
@@ -67,6 +67,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         "How the sites divide a stream that Atoll does not know: batches, rows or seed. Pass this on every site. "
         "Default: batches."
     )
+    no_verify_data: bool = advanced("Do not compare this site's data with the run's, like verify=False.", False)
     stage: int = advanced(
         "If the command trains several times: which call of train() or fit() joins the run. Each learner runs the "
         "earlier ones by itself.",
@@ -128,6 +129,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
             PRIVATE_DATA: "1" if self.private_data else "",
             DATA_WEIGHT: str(weight or ""),
             DIVIDE_BY: self.divide_by or "",
+            NO_VERIFY_DATA: "1" if self.no_verify_data else "",
         }
         if self.shutdown_timeout is not None:
             variables[SHUTDOWN_TIMEOUT] = f"{self.shutdown_timeout:g}"

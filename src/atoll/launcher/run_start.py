@@ -237,6 +237,8 @@ def _joining_command(options: Run, *, is_on_this_machine: bool) -> str:
         words.append("--private-data")
     if options.divide_by is not None:
         words += ["--divide-by", options.divide_by]
+    if options.no_verify_data:
+        words.append("--no-verify-data")
     if options.no_attach:
         words.append("--no-attach")
     if options.stage > 1:

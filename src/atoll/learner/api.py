@@ -15,10 +15,11 @@ from typing import Any, Self
 
 from atoll.common.endings import Ending
 from atoll.common.script_events import Ended, Trained, has_launcher, report_end, report_event
+from atoll.common.script_state import verifies_data
 from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, NewPlanError, RunError, SyncerLostError
 from atoll.learner.arguments import NO_ARGUMENTS, JoinArguments
 from atoll.learner.backend import ModelBackend
-from atoll.learner.data.plain import check_no_early_reader
+from atoll.learner.data.plain import SoloData, check_no_early_reader
 from atoll.learner.endings import (
     ending_of_error,
     error_of_end,
@@ -33,6 +34,7 @@ from atoll.learner.hyperparameter_policy import HyperparameterPolicy
 from atoll.learner.machine.events import End
 from atoll.learner.notes import with_notes
 from atoll.learner.process.signals import EXIT_TERMINATED
+from atoll.learner.random_seeds import reseed_python_and_numpy
 from atoll.learner.step_values import StepValues
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
@@ -82,6 +84,8 @@ class BaseLearner:
         self._arguments = arguments
         self._checkpoint_step = max(arguments.resumed_step, rank.status.checkpoint_step)
         self._has_read_accumulation = False
+        self._has_read_data_seed = False
+        self._has_stepped = False
         self._values = StepValues(backend.scalar)
         self._model_backend = backend
         self._pid = os.getpid()
@@ -98,7 +102,11 @@ class BaseLearner:
 
         It is no failure of this learner: a script that retries may do all its training inside an `except` block.
         """
-        rank.data.setup = rank.data.setup._replace(seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
+        rank.data.setup = rank.data.setup._replace(
+            seed=lambda: self._own_seed,
+            epochs=lambda: self.length.epochs,
+            verifies=self.data_choice.shared and verifies_data(),
+        )
         rank.report_hooks += [self._values.add_to, with_notes, self._add_checkpoint_step]
         _learners.add(self)
         _close_all_at_exit()
@@ -192,7 +200,15 @@ class BaseLearner:
 
     @property
     def data_seed(self) -> int:
-        """Seed for shuffling: different for each learner and after a restart, equal on all ranks of a learner."""
+        """Seed for shuffling: different for each learner and after a restart, equal on all ranks of a learner.
+
+        Your own generators need it. If Atoll does not divide the data, it reseeds the global ones after the first step.
+        """
+        self._has_read_data_seed = True
+        return self._own_seed
+
+    @property
+    def _own_seed(self) -> int:
         return zlib.crc32(f"{self.name} {self.generation}".encode()) % SEED_MAX
 
     @property
@@ -237,9 +253,19 @@ class BaseLearner:
                 rank.timers.end()
         if end is None:
             self._is_still_trained = self._mark_trained()
+            if not self._has_stepped and not rank.data.is_site_divided and not isinstance(rank.data, SoloData):
+                self._reseed()
+            self._has_stepped = True
             return True
         self._finish(end)
         return False
+
+    def _reseed(self) -> None:
+        """Make the batches that the script draws itself differ from those of other sites and of earlier starts.
+
+        This happens only after the first step, so that the splits and shuffles of the script's set-up stay equal.
+        """
+        reseed_python_and_numpy(self._own_seed)
 
     @contextlib.contextmanager
     def record_errors(self) -> Iterator[None]:

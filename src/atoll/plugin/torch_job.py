@@ -2,10 +2,10 @@
 
 import contextlib
 import os
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import atoll
 from atoll.errors import ConfigError
@@ -149,6 +149,6 @@ class TorchJob(Job):
             loader: A `DataLoader`, the result of `mixed_loader`, or anything else that `learner.batches` accepts.
         """
         assert self._learner is not None, "call job.join before job.batches"
-        batches = cast(Generator[Any], self._learner.batches(loader, by=self._learner.divide_by))
+        batches = self._learner.batches(loader, by=self._learner.divide_by)
         self._cleanup.callback(batches.close)
         return batches

@@ -51,6 +51,7 @@ FLOATS = "~"
 BY_ROWS = 'if indexing its data set gives its samples, pass by="rows" to learner.batches, or --divide-by rows'
 BY_SEED = 'if the stream is random, or set_epoch shuffles all of it, pass by="seed", or --divide-by seed'
 """The remedies that name a stream's shortcuts."""
+WAIVER = "To skip the comparison, pass verify=False, or --no-verify-data"
 
 Part = Annotated[int, Meta(le=ROWS_MAX)]
 FieldHashes = tuple[
@@ -133,7 +134,7 @@ class DataSet(NamedTuple):
     is_strict: bool = True
     """Whether the learner is refused if its data differs from the run's."""
     is_first: bool = True
-    """Whether the script has read no other data set before."""
+    """Whether the script has opened no other data before."""
     layout: StreamLayout | None = None
     """Set for a stream, whose batches are the rows. Its fingerprint then covers its first batches."""
 
@@ -148,7 +149,7 @@ class StreamWindow(NamedTuple):
 
 
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, access, width, dataset]: a listed source."""
+    """[key, names, probes, readers, weight, shuffles, access, width, dataset, is_checked]: a listed source."""
 
     key: Count
     """The learner's number for the source."""
@@ -165,11 +166,20 @@ class Source(NamedTuple):
     """Number of files that a reader reads at once."""
     dataset: DataSet | None = None
     """None for a source of files."""
+    is_checked: bool = True
+    """Whether the files must be in the run's plan: they are the script's first data, and it has not waived that."""
 
     @classmethod
     def of_dataset(cls, key: int, dataset: DataSet) -> Source:
         """Return the source whose only block is this data set."""
         return cls(key, joined_names([ONLY_BLOCK]), dataset=dataset)
+
+    @property
+    def must_be_planned(self) -> bool:
+        """Whether the learner is refused unless the run's plan has this source."""
+        if self.dataset is None:
+            return self.is_checked
+        return self.dataset.is_first and self.dataset.is_strict
 
     @property
     def files(self) -> int:
@@ -262,6 +272,8 @@ class DataGranted:
     """Share of the last epoch that was in skipped files. It counts as read, or the run would repeat other data."""
     growth: Annotated[tuple[Growth, ...], Meta(max_length=GROWTHS_MAX)] = ()
     """How the learner's data set has grown. This changes the order of the rest of that epoch."""
+    awaits_owner: bool = False
+    """Whether the run's owner can end the `fault` by confirming this data, so that the site should keep trying."""
 
 
 def names_in(names: bytes) -> list[int]:

@@ -279,6 +279,10 @@ class Draw(NamedTuple):
     """Number of ranks that read a stream, whose `rows` may count only one rank's share; 0 for other data."""
 
 
+HIDDEN_BATCHES = 2**32
+"""Stands for first batches that a learner can neither see nor trace to its own seed. No checksum is this large."""
+
+
 @dataclass(frozen=True, slots=True)
 class Report:
     """A learner's state, sent once per slot's worth of steps. The first, with steps=0, makes the learner ready."""
@@ -299,7 +303,7 @@ class Report:
     uneven: bool = False
     """Whether the learner's batches are a biased sample of the data, so that its loss may differ from the others'."""
     first_batches: Count = 0
-    """Checksum of this session's first inputs; 0 if it is unknown, or if the syncer divides the data."""
+    """Checksum of this session's first inputs; 0 if they need no comparison so far, or `HIDDEN_BATCHES`."""
     lr: float = 0.0
     """The script's highest learning rate in its newest step; 0 if it is unknown."""
     skipped_steps: Count = 0

@@ -22,17 +22,20 @@ class ProblemKind(StrEnum):
     SKIPPED_STEPS = "skipped steps"
     SITE_NETWORK = "site network"
     BATCH = "batch"
-    OTHER_DATA = "other data"
     REPEATS = "repeats"
     LEARNING_RATE = "learning rate"
     OPTIMIZER = "optimizer"
     UNUSED_CHECKPOINT = "unused checkpoint"
 
+    @classmethod
+    def _missing_(cls, value: object) -> ProblemKind:
+        """Read the kinds of other versions, which stored tapes have."""
+        return cls.OTHER
+
 
 INHERITED_KINDS = frozenset(
     {
         ProblemKind.BATCH,
-        ProblemKind.OTHER_DATA,
         ProblemKind.LEARNING_RATE,
         ProblemKind.OPTIMIZER,
         ProblemKind.UNUSED_CHECKPOINT,

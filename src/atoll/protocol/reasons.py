@@ -7,8 +7,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 OWN_BATCHES = (
-    "after atoll.join, loop over learner.batches(loader) or atoll.files(paths), or seed your data with "
-    'learner.data_seed. If the loader is an endless generator, pass by="batches"'
+    "after atoll.join, loop over learner.batches(loader) or atoll.files(paths), or seed your own generators with "
+    "learner.data_seed"
 )
 
 

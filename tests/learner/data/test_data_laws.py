@@ -191,15 +191,16 @@ def test_law__rows__do_not_repeat_until_nine_tenths_are_read(clock, plans) -> No
     assert repeats(samples) < 0.01
 
 
-def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_a_restart(clock) -> None:
+def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_the_owner(clock) -> None:
     fleet = Fleet(2)
     right = Corpus("right", range(12), 400)
     first = site_of(fleet, [Corpus("wrong", range(8), 400)])
     train([first], 100, clock)
-    with pytest.raises(ConfigError, match="s1 streams 12 files, but learner s0 streams 8"):
+    with pytest.raises(ConfigError, match="s1 has other data than the run .a source of 12 files has other names"):
         site_of(fleet, [right]).step()
     for site in fleet.sites:
         site.kill()
+    fleet.confirm_data()
     samples = train([site_of(fleet, [right])], right.samples // BATCH, clock)
     assert repeats(samples) == 0
 
@@ -216,7 +217,7 @@ def test_atoll_files__with_more_sites_than_files__reports_its_repeats(clock) -> 
 def test_as_many_files_with_other_content__are_refused(clock) -> None:
     fleet = Fleet(2)
     train([site_of(fleet, [Corpus("ours", range(12), 400)])], 10, clock)
-    with pytest.raises(ConfigError, match=r"s1 has other data than learner s0; .*--private-data"):
+    with pytest.raises(ConfigError, match=r"s1 has other data than the run .*--private-data"):
         site_of(fleet, [Corpus("theirs", range(12), 400)]).step()
 
 
@@ -234,7 +235,7 @@ def test_two_loops_with_as_many_other_rows__are_refused(is_bare: bool, dtype: to
     fleet.setup = {"fingerprint": forked_fingerprint}
     start(seed=0)
     start(seed=0)
-    with pytest.raises(ConfigError, match=r"s2 has other data than learner s0 .*--private-data"):
+    with pytest.raises(ConfigError, match=r"s2 has other data than the run .*--private-data"):
         start(seed=1)
 
 

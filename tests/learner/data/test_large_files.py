@@ -77,17 +77,16 @@ def test_a_kill__repeats_at_most_a_minute__and_skips_nothing(clock) -> None:
     assert (len(counts), all(index < counts[file] for _, file, index in samples)) == (4, True)
 
 
-def test_files_that_stay__keep_their_position__while_sites_change_their_data_one_by_one(clock) -> None:
+def test_files_that_stay__keep_their_position__when_the_owner_changes_the_data(clock) -> None:
     old = Corpus("web", range(20), 400)
     new = Corpus("web", range(5, 30), 400, 0.9)
     fleet = Fleet(2)
     sites = [site_of(fleet, [old]) for _ in range(2)]
     samples = train(sites, 200, clock)
-    for index in range(2):
-        sites[index].kill()
-        fleet.bench.core.slots.reached = 1  # the start of the run is over
-        sites[index] = site_of(fleet, [Corpus("code", range(8), 400, 0.1), new])
-        samples += train(sites, 150, clock)
+    for site in sites:
+        site.kill()
+    fleet.confirm_data()
+    samples += train([site_of(fleet, [Corpus("code", range(8), 400, 0.1), new]) for _ in range(2)], 300, clock)
     assert repeats(samples) < 0.02
     assert {f"web/{file}" for file in range(20, 30)} & {file for _, file, _ in samples}
     assert [text.split(";")[0] for text in fleet.notices if "source" in text] == [
@@ -134,7 +133,7 @@ def test_a_crash_that_loses_reports_of_offsets__evicts_nobody(clock) -> None:
 
 def test_a_founder_with_missing_files__is_refused(clock) -> None:
     site_of(fleet := Fleet(2), [Corpus("web", range(12), 400)]).step()
-    with pytest.raises(ConfigError, match="s1 streams 8 files, but learner s0 streams 12"):
+    with pytest.raises(ConfigError, match="s1 has other data than the run .a source lacks 4 of its 12 files"):
         site_of(fleet, [Corpus("web", range(8), 400)]).step()
 
 

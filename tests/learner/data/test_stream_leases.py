@@ -153,12 +153,12 @@ def test_later_epochs__have_another_order__and_other_loops_read_everything(tars:
 
 
 @pytest.mark.parametrize("by_epoch", [False, True])
-def test_a_validation__leaves_the_training_stream_alone(tars: list[str], by_epoch: bool) -> None:
+def test_a_second_loader_by_seed__leaves_the_training_stream_alone(tars: list[str], by_epoch: bool) -> None:
     site = Site(Fleet(epochs=by_epoch), lambda: DataLoader(web(tars), BATCH))
     rows = site.rows(3)
-    validation = site.orders[0].batches(DataLoader(range(32), BATCH), by_epoch=by_epoch)
-    assert sorted(int(row) for batch in itertools.islice(validation, 2) for row in batch) == list(range(32))
-    validation.close()
+    second = site.orders[0].batches(DataLoader(range(32), BATCH), by_epoch=by_epoch, by="seed")
+    assert sorted(int(row) for batch in itertools.islice(second, 2) for row in batch) == list(range(32))
+    second.close()
     assert len(set(rows + site.rows(3))) == 6 * BATCH
 
 
@@ -172,12 +172,17 @@ def test_short_sessions__make_progress(tars: list[str]) -> None:
 
 
 @pytest.mark.parametrize("stage", [("with_epoch", 100), ("repeat",), ("slice", 8000)], ids=lambda stage: stage[0])
-def test_a_shuffled_stream_that_cannot_be_leased__differs_between_learners(tars: list[str], stage: tuple) -> None:
+def test_a_shuffled_stream_that_cannot_be_leased__needs_seeds__and_then_differs_between_learners(
+    tars: list[str], stage: tuple
+) -> None:
     def make() -> DataLoader:
         dataset = webdataset.WebDataset(tars, shardshuffle=SHARDS, detshuffle=True, seed=0).map(row_of)
         return DataLoader(getattr(dataset, stage[0])(*stage[1:]), BATCH)
 
+    with pytest.raises(ConfigError, match=r'cannot divide this shuffled WebDataset.*by="seed"'):
+        Site(Fleet(), make).step()
     fleet = Fleet(3)
+    fleet.by = "seed"
     shards = {Site(fleet, make).rows()[0] * SHARDS // SAMPLES for _ in range(3)}
     assert (len(shards), fleet.bench.core._ctx.data.catalog) == (3, {})
 

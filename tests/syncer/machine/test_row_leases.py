@@ -22,7 +22,8 @@ from atoll.protocol.data_messages import (
 from atoll.protocol.messages import Leave, Refuse, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import LeaseLine, NoticeLine, ReadLine
+from atoll.storage.tape.data_state import DataPlan
+from atoll.storage.tape.records import DataPlanLine, LeaseLine, NoticeLine, ReadLine
 from atoll.syncer.machine.data.row_offers import MINIMUM_LEASE_CAP
 from atoll.syncer.machine.events import Send, StreamClosed, Write
 from tests.support.row_positions import leased_until, ranges_of, read_count
@@ -53,6 +54,11 @@ def read(bench: Bench, name: str, number: int, offset: int) -> None:
 def leave(bench: Bench, name: str, steps: int, offset: int = 0) -> None:
     read = (oldest_piece(bench, name)._replace(offset=offset),) if offset else ()
     bench.receive_from(name, Leave(Reason(ReasonCode.LEFT), bench.counters(steps), Timings(), read=read))
+
+
+def confirm_data(bench: Bench, *setters: str) -> None:
+    context = bench.core._ctx
+    context.write(DataPlanLine(context.now_ns, context.data.plan._replace(setters=setters)))
 
 
 def returns(bench: Bench) -> int:
@@ -151,12 +157,12 @@ def test_restart__goes_on_with_the_leases_on_the_tape() -> None:
     assert read_count(bench.core._ctx.data) == 150
 
 
-def test_data_sets_of_different_length__are_refused__and_both_learners_named() -> None:
+def test_data_sets_of_different_length__are_refused__with_both_lengths() -> None:
     bench = two()
     ask(bench, "a", 1)
     assert ask(bench, "b", 1, rows=980) == []
     fault = answer_to(bench, "b").fault
-    assert "learner b has other data than learner a (980 rows instead of 4,000)" in fault
+    assert "learner b has other data than the run (980 rows instead of 4,000)" in fault
     assert [line.text for line in bench.written(NoticeLine)] == [fault]
 
 
@@ -168,7 +174,7 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
         ask(bench, name, 1, fingerprint=(("ids", bytes(fingerprint)),))
     faults = {name: answer_to(bench, name).fault for name in fingerprints}
     assert faults.pop("b").startswith(
-        "learner b has other data than learner a (2 of 4 compared rows differ in field 'ids'); give all learners"
+        "learner b has other data than the run (2 of 4 compared rows differ in field 'ids'); give it the run's"
     )
     assert set(faults.values()) == {""}
 
@@ -219,7 +225,7 @@ def test_another_data_set__has_a_position_of_its_own() -> None:
     ask(bench, "a", 1)
     assert not ask(bench, "b", 1, rows=700)
     leave(bench, "a", 2, 100)
-    assert ask(bench, "b", 1, wanted=50, rows=700) == [range(50)]
+    assert ask(bench, "b", 1, wanted=50, rows=700, is_first=False) == [range(50)]
     rest = oldest_piece(bench, "b")._replace(offset=20)
     bench.receive_from("b", DataRequest(2, read=(rest,), returned=(rest,)))
     assert ask(bench, "b", 3, wanted=10, key=1, is_first=False) == [range(100, 110)]
@@ -244,19 +250,14 @@ def test_a_longer_data_set__keeps_the_position__if_it_begins_with_the_old_one(ha
         if name == "a":
             del seen[100:]
             leave(bench, "a", 2, 100)
+            confirm_data(bench)
     assert (sorted(seen[:6000]) == list(range(6000))) == has_grown
 
 
-def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads_the_old_one() -> None:
+def test_another_data_set__is_refused_after_a_restart__although_nobody_reads_the_old_one() -> None:
     bench = two()
     ask(bench, "a", 1)
     restarted(bench)
-    back(bench, "b")
-    assert ask(bench, "b", 1, wanted=50, rows=700), "learner a is gone"
-    bench = two()
-    ask(bench, "a", 1)
-    restarted(bench)
-    back(bench, "a")
     back(bench, "b")
     ask(bench, "b", 1, rows=700)
     assert "700 rows instead of 4,000" in answer_to(bench, "b").fault
@@ -302,13 +303,60 @@ def test_a_further_site__with_other_data__is_refused_at_any_time(difference: dic
 
 
 @pytest.mark.parametrize("new_name", ["b", "c"])
-def test_sites_that_restart_one_by_one__may_change_the_data(new_name: str) -> None:
+def test_a_restart_or_a_replacement__with_other_data__waits_for_the_owner(new_name: str) -> None:
     bench = training_run()
     leave(bench, "b", 8)
     bench.join(new_name)
-    assert not is_refused(bench, new_name, "new")
-    bench.join("further")
-    assert not is_refused(bench, "further", "new")
+    assert is_refused(bench, new_name, "new")
+    assert answer_to(bench, new_name).awaits_owner
+    assert f"--new-recipe` with --from-site {new_name}" in answer_to(bench, new_name).fault
+    leave(bench, new_name, 0)
+    confirm_data(bench, new_name)
+    for name, content, expected in [(new_name, "new", False), ("further", "new", False), ("stale", "old", True)]:
+        bench.join(name)
+        assert is_refused(bench, name, content) == expected
+
+
+def test_only_the_site_that_the_owner_names__sets_the_data__and_sites_with_the_old_data_then_stop() -> None:
+    bench = training_run()
+    confirm_data(bench, "d")
+    for name in "cd":
+        bench.join(name)
+    assert is_refused(bench, "c", "odd")
+    assert not is_refused(bench, "d", "new")
+    bench.receive_from("a", DataRequest(2))
+    assert answer_to(bench, "a").awaits_owner
+
+
+def test_data_that_a_running_script_opens__joins_the_plan() -> None:
+    bench = training_run()
+    assert ask(bench, "a", 2, key=1, fingerprint=(("ids", b"new"),), is_first=False)
+    restarted(bench)
+    back(bench, "a")
+    for name, content in [("c", "new"), ("d", "old")]:
+        bench.join(name)
+        assert not is_refused(bench, name, content)
+
+
+def test_a_first_site_that_compares_nothing__does_not_end_the_comparison_of_the_others() -> None:
+    bench = two()
+    assert ask(bench, "a", 1, is_strict=False)
+    assert not is_refused(bench, "b", "old")
+    bench.join("c")
+    assert is_refused(bench, "c", "new")
+
+
+def test_rows_without_a_common_field__are_other_data() -> None:
+    bench = two()
+    assert [is_refused(bench, name, "same", field=name) for name in "ab"] == [False, True]
+
+
+def test_a_run_without_planned_data__admits_only_data_that_it_has_read() -> None:
+    bench = training_run()
+    bench.core._ctx.data.plan = DataPlan()  # As in a run of version 0.12.
+    for name, content, expected in [("c", "new", True), ("d", "old", False)]:
+        bench.join(name)
+        assert is_refused(bench, name, content) == expected
 
 
 def test_other_floats__are_other_data__unless_the_script_skips_the_check() -> None:

@@ -1,4 +1,4 @@
-"""Sites that keep differing in their data or their hyperparameters are reported, once."""
+"""Sites that keep differing in their hyperparameters are reported, once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from tests.support.syncer_bench import Bench, S, back, restarted, two
 
 def notices(
     lrs: Callable[[int], tuple[float, float]],
-    rounds_with_other_data: int = 0,
     groups: Callable[[int], Any] = lambda _: ((), ()),
 ) -> list[str]:
     core = two().core
@@ -27,7 +26,6 @@ def notices(
     fragments = core._ctx.config.fragments
     for slot in range(60 * fragments):
         for index, member in enumerate(core.roster):
-            member.data.identity = index * (slot < rounds_with_other_data * fragments)
             differences.record_report(
                 member, Report(Counters(), lr=lrs(slot)[index], hyperparameters=groups(slot)[index]), slot
             )
@@ -59,11 +57,6 @@ def test_a_resumed_learning_rate__is_reported() -> None:
     [text] = notices(lambda _: (0.004, 0.002))
     assert text.startswith("learner a has a learning rate of 0.004, but learner b has 0.002")
     assert "may have missed an edit, and run `atoll resume RUN --new-recipe`" in text
-
-
-@pytest.mark.parametrize(("rounds", "count"), [(15, 0), (60, 1)])
-def test_other_data__is_reported_after_a_grace_period(rounds: int, count: int) -> None:
-    assert ["has read other data" in each for each in notices(lambda _: (0, 0), rounds)] == [True] * count
 
 
 def test_another_learning_rate__stays_a_problem_through_a_restart__until_it_is_corrected() -> None:

@@ -49,6 +49,7 @@ class Compare(Method):
     run: Path = option("Folder for the runs and the report.", "runs/compare")
     purpose: str | None = advanced("As for `atoll run`: pretraining or fine-tuning.")
     divide_by: str | None = advanced("As for `atoll run`: batches, rows or seed.")
+    no_verify_data: bool = advanced("As for `atoll run`: do not compare the sites' data.", False)
 
 
 def run_trials(options: Compare) -> str:
@@ -113,4 +114,5 @@ def options_on_sites(options: Compare, alone: Result) -> RunOptions:
 def side_of(options: Compare, seed: int, sites: int, run_options: RunOptions) -> Side:
     script = (word.replace(SEED, str(seed)) for word in options.script)
     division = () if options.divide_by is None else ("--divide-by", options.divide_by)
-    return Side(seed, sites, (*syncer_arguments(run_options), *division, "--", *script))
+    waiver = ("--no-verify-data",) if options.no_verify_data else ()
+    return Side(seed, sites, (*syncer_arguments(run_options), *division, *waiver, "--", *script))

@@ -103,10 +103,19 @@ class LeasedStream:
         seed: This learner's seed.
         leases: The learner's leases.
         epochs: Returns the length of the run in epochs; inf if only the script counts them, and 0 if nobody does.
+        verify: Whether the files are compared with the run's.
     """
 
     def __init__(
-        self, loader: Any, files: Files, length: int, seed: int, leases: Leases, epochs: Callable[[], float]
+        self,
+        loader: Any,
+        files: Files,
+        length: int,
+        seed: int,
+        leases: Leases,
+        epochs: Callable[[], float],
+        *,
+        verify: bool,
     ) -> None:
         self.loader = loader
         self.length = length
@@ -117,6 +126,7 @@ class LeasedStream:
         self._seed = seed
         self._leases = leases
         self._epochs = epochs
+        self._verify = verify and leases.setup.verifies
         self._main_source = max(range(len(self.names)), key=lambda index: files.sources[index].weight)
         """Index of the source that weighs most. The run's epochs are passes over this one."""
         self.batches = self._batches_of_all_sessions()
@@ -124,7 +134,10 @@ class LeasedStream:
     def _batches_of_all_sessions(self) -> Generator[Any]:
         """Yield batches, and begin again whenever the leases are stale."""
         for start in itertools.count():
-            opened = self._leases.open_files(self._named_sources(), self._files, is_uneven=not is_fair(self._files))
+            is_uneven = not is_fair(self._files)
+            opened = self._leases.open_files(
+                self._named_sources(), self._files, is_uneven=is_uneven, verify=self._verify
+            )
             with contextlib.closing(opened):
                 yield from self._batches_until_stale(opened, start)
 
@@ -221,15 +234,19 @@ class _Paths(FileSource):
         return inputs.samples(0)
 
 
-def files[Item](paths: Sequence[Item]) -> Iterator[Item]:
+def files[Item](paths: Sequence[Item], *, verify: bool = True) -> Iterator[Item]:
     """Yield files (or other items) without end. In each epoch, one rank of one learner gets each file.
 
     Pass the whole list on every rank, and read all of each file. A file counts as read when the loop asks for the next
     one. Files are known by their names, so they keep their position if others are added or removed. In a process
     without a learner, such as an evaluation script, the ranks divide one pass over the files.
 
+    Args:
+        paths: The files.
+        verify: Set this to False to skip the comparison with the run's files.
+
     Raises:
-        ConfigError: The list is too long, or the other learners have other files.
+        ConfigError: The list is too long, or the run has other files.
         DataUnreachableError: The list is empty, as when its disk is not mounted.
     """
     if len(paths) == 0:
@@ -243,25 +260,28 @@ def files[Item](paths: Sequence[Item]) -> Iterator[Item]:
         own = own_positions(len(paths), leases.setup.rank, leases.setup.ranks)
         positions = leases.endless(own, lambda positions, _: positions)
     else:
-        yield from _leased_paths(paths, leases)
+        yield from _leased_paths(paths, leases, verify=verify)
         return
     for position in positions:
         yield paths[position]
 
 
-def _leased_paths[Item](paths: Sequence[Item], leases: Leases) -> Iterator[Item]:
-    with contextlib.closing(leased_batches(_Paths(paths, leases.setup.rank, leases.setup.ranks))) as leased:
+def _leased_paths[Item](paths: Sequence[Item], leases: Leases, *, verify: bool) -> Iterator[Item]:
+    own_files = _Paths(paths, leases.setup.rank, leases.setup.ranks)
+    with contextlib.closing(leased_batches(own_files, verify=verify)) as leased:
         for path in leased:
             if isinstance(path, str | os.PathLike):
                 leases.report_file(public_label(str(path)))
             yield path
 
 
-def leased_batches(files: Files) -> Generator[Any]:
+def leased_batches(files: Files, *, verify: bool = True) -> Generator[Any]:
     """Yield the batches of the learner that joined last, without end."""
     leases = newest_leases()
     assert leases is not None, "call atoll.join first"
     with contextlib.ExitStack() as stack:
         for learner in running_learners():
             stack.enter_context(learner.record_errors())
-        yield from LeasedStream(files, files, 0, leases.setup.seed(), leases, leases.setup.epochs).batches
+        yield from LeasedStream(
+            files, files, 0, leases.setup.seed(), leases, leases.setup.epochs, verify=verify
+        ).batches

@@ -42,6 +42,8 @@ class ReaderSetup(NamedTuple):
     """Returns how often the run was rolled back. That changes on all ranks at the same step."""
     fingerprint: Callable[[Any], Fingerprint] = lambda dataset: ()
     """Returns the fingerprint of a data set whose loader is unknown."""
+    verifies: bool = True
+    """Whether the site's data is compared. It is not with private data, or with `--no-verify-data`."""
 
 
 class Reading(NamedTuple):
@@ -106,8 +108,10 @@ class Leases(Protocol):
             ConfigError: The syncer refuses the data set, or its length differs between ranks.
         """
 
-    def open_files(self, sources: Sequence[NamedSource], readers: Readers, *, is_uneven: bool) -> FileLeases:
-        """Return the feeds of these sources, with their first leases.
+    def open_files(
+        self, sources: Sequence[NamedSource], readers: Readers, *, is_uneven: bool, verify: bool
+    ) -> FileLeases:
+        """Return the feeds of these sources, with their first leases. With `verify`, first data must be the plan's.
 
         Raises:
             ConfigError: The syncer refuses the sources, or their names differ between ranks.

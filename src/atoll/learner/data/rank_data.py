@@ -19,7 +19,7 @@ from atoll.learner.data.row_feed import RowFeed
 from atoll.learner.data.source_description import describe_source
 from atoll.learner.data.unreadable_files import UnreadableFiles
 from atoll.learner.data.usage import DataUsage
-from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
+from atoll.learner.machine.lease_requests import FIRST_KEY, FeedId, LeaseRequests
 from atoll.learner.machine.shared_files import FeedState, SharedFiles
 from atoll.learner.machine.shared_rows import NewSession, RowLease, RowSegment, RowUpdate, SharedRows
 from atoll.protocol.data_messages import DataGranted, DataRequest, DataSet
@@ -44,7 +44,7 @@ class RankData:
         self.steps = 0
         self.skip_together: Callable[..., AbstractContextManager[None]] = lambda is_opening: nullcontext()
         """Implements `skipping` over the links between the ranks, if there are any."""
-        self._keys = itertools.count()
+        self._keys = itertools.count(FIRST_KEY)
         """Yields the number that identifies each newly opened source."""
         self._unreadable = UnreadableFiles()
         self._restarts = 0
@@ -85,7 +85,9 @@ class RankData:
             if self.rows.is_starving:
                 time.sleep(WAIT_POLL_S)
 
-    def open_files(self, sources: Sequence[NamedSource], readers: Readers, *, is_uneven: bool) -> FileLeases:
+    def open_files(
+        self, sources: Sequence[NamedSource], readers: Readers, *, is_uneven: bool, verify: bool
+    ) -> FileLeases:
         self.usage.is_uneven = is_uneven
         restarts = self._restarts
         keys = [next(self._keys) for _ in sources]
@@ -94,8 +96,9 @@ class RankData:
             [Feed(len(named.names), is_run_by_epochs=by_epochs) for _ in range(readers.workers)] for named in sources
         ]
         try:
+            self._list_sources(keys, sources, readers, is_checked=verify and keys[0] == FIRST_KEY)
             for key, named, source_feeds in zip(keys, sources, feeds, strict=True):
-                self._open_source(key, named, source_feeds, readers)
+                self._add_feeds(key, named, source_feeds, readers)
             name_sums = [sum(named.names) for named in sources]
             self._wait_for_first_leases(keys[0], zlib.crc32(repr(name_sums).encode()))
         except BaseException:
@@ -109,14 +112,25 @@ class RankData:
             close=partial(self._close_files, keys),
         )
 
-    def _open_source(self, key: int, named: NamedSource, feeds: list[Feed], readers: Readers) -> None:
-        """Ask for the first leases of a source, which has one of these feeds for each worker."""
-        indices = {name: file for file, name in enumerate(named.names)}
-        if self.files is not None:
-            description = describe_source(key, named.source, indices, readers.ranks * readers.workers)
-            with self.lock:
+    def _list_sources(
+        self, keys: list[int], sources: Sequence[NamedSource], readers: Readers, *, is_checked: bool
+    ) -> None:
+        """Let the next request list the sources of a mix. The syncer must get them together, to compare the mix."""
+        if self.files is None:
+            return
+        total_weight = sum(named.source.weight for named in sources) or 1.0
+        descriptions = []
+        for key, named in zip(keys, sources, strict=True):
+            description = describe_source(key, named.source, _indices_of(named), readers.ranks * readers.workers)
+            descriptions.append(description._replace(weight=description.weight / total_weight, is_checked=is_checked))
+        with self.lock:
+            for description, named in zip(descriptions, sources, strict=True):
                 self.files.open(description, named.epochs)
-                self._unreadable.open(key, named.source, named.names)
+                self._unreadable.open(description.key, named.source, named.names)
+
+    def _add_feeds(self, key: int, named: NamedSource, feeds: list[Feed], readers: Readers) -> None:
+        """Ask for the first leases of a source, which has one of these feeds for each worker."""
+        indices = _indices_of(named)
         for worker, feed in enumerate(feeds):
             own = OwnFeed(
                 feed=feed,
@@ -186,6 +200,11 @@ class RankData:
         return self.usage.loader_passes is not None or self.reading.is_divided
 
     @property
+    def is_site_divided(self) -> bool:
+        """Whether the learner reads leased data. After a step, all ranks agree on this, also those without a loader."""
+        return self.reading.is_divided
+
+    @property
     def surplus(self) -> bool:
         """Whether the learner reads files from beyond the run's last epoch."""
         return self.files is not None and self.files.is_surplus
@@ -242,3 +261,8 @@ class RankData:
         """End the learner's use of the data."""
         self._is_retired = True
         deactivate(self)
+
+
+def _indices_of(named: NamedSource) -> dict[int, int]:
+    """Return the index of each file, by the hash of its name."""
+    return {name: file for file, name in enumerate(named.names)}

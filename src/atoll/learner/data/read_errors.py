@@ -83,6 +83,8 @@ def public_error(error: BaseException) -> str:
     text = str(error)
     if error.args and isinstance(error.args[0], str) and not isinstance(error, UnicodeError):
         text = error.args[0]  # WebDataset appends its stream and its URL to the arguments.
+    if text.startswith("Caught "):  # A loader's worker sends its whole traceback.
+        text = text.strip().rpartition("\n")[2].removeprefix(f"{type(error).__name__}: ")
     text = re.sub(r"^\(\(.*: (?=exit )| @ <.*", "", text)  # It also quotes the command of a pipe.
     line = one_line(f"{type(error).__name__}: {URL_SECRETS.sub('', text)}")
     return line[:FILE_TEXT_MAX].rstrip(":. ")

@@ -22,8 +22,15 @@ class Sampler:
         for batch in loader: ...
     """
 
-    def __init__(self, dataset: Sized, *, shuffle: bool = True) -> None:
-        """shuffle: False keeps the order of the data set within the ranges that a learner receives."""
+    def __init__(self, dataset: Sized, *, shuffle: bool = True, verify: bool = True) -> None:
+        """Prepare the sampler.
+
+        Args:
+            dataset: The loader's data set.
+            shuffle: False keeps the order of the data set within the ranges that a learner receives.
+            verify: Set this to False to skip the comparison with the run's data.
+        """
+        self._verify = verify
         self._dataset = dataset
         self._rows = len(dataset)
         self._shuffle = shuffle
@@ -57,7 +64,9 @@ class Sampler:
         ranks = 1 if split_again else leases.setup.ranks
         shuffle = self._shuffle or leases.setup.is_adopted
         if self.description is None:
-            self.description = DataSet(self._rows, leases.setup.fingerprint(self._dataset))
+            verify = self._verify and leases.setup.verifies
+            fingerprint = leases.setup.fingerprint(self._dataset) if verify else ()
+            self.description = DataSet(self._rows, fingerprint, is_strict=verify)
         feed = leases.open_rows(self.description._replace(rows=self._rows), is_uneven=not shuffle)
         positions = feed.positions(shuffle=shuffle)
         # Each rank draws the rows of all ranks, so that all of them need the next lease at the same moment.

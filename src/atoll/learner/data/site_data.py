@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from atoll.errors import ConfigError, DataKindError
+from atoll.errors import ConfigError, DataKindError, OtherDataError
 from atoll.learner.data.leases import ReaderSetup, activate
 from atoll.learner.data.rank_data import RankData
 from atoll.learner.machine.lease_requests import LeaseRequests
@@ -40,6 +40,10 @@ class Answers(NamedTuple):
     """Rank 0's estimate of the batches in a pass over the files."""
     must_restart: bool = False
     """Whether all ranks must begin their streams again, because they no longer read the same samples."""
+    awaits_owner: bool = False
+    """Whether the run's owner can end the `fault`."""
+    is_divided: bool = False
+    """Whether rank 0 reads leased data."""
 
 
 NO_ANSWERS = Answers()
@@ -74,7 +78,12 @@ class FollowerData(RankData):
         """Updates by their number, until they are applied."""
         self._next_update = 0
         self._reported_stop = 0
+        self._is_divided_on_first_rank = False
         activate(self)
+
+    @property
+    def is_site_divided(self) -> bool:
+        return self._is_divided_on_first_rank
 
     def record_step(self) -> None:
         """Count the rows that the training loop has received."""
@@ -94,6 +103,7 @@ class FollowerData(RankData):
             self._apply_row_updates(stop=answers.rows[-1][0] + 1 if answers.rows else 0)
             self.feeds.install()
         self._stream_batches = answers.stream_batches
+        self._is_divided_on_first_rank = answers.is_divided
         if answers.must_restart:
             self._restarts += 1
 
@@ -126,7 +136,7 @@ class FollowerData(RankData):
     def agree(self, number: int) -> int:
         answers, first_ranks_number = self._receive_first()
         if answers.fault is not None:
-            raise DataKindError(answers.fault)
+            raise _refusal(answers.fault, awaits_owner=answers.awaits_owner)
         self.follow(answers)
         return first_ranks_number
 
@@ -251,7 +261,7 @@ class LeaderData(RankData):
         """Return the answers that the other ranks have not received at a step boundary."""
         answers = self._answers
         self._answers = NO_ANSWERS
-        return answers._replace(stream_batches=self._stream_batches)
+        return answers._replace(stream_batches=self._stream_batches, is_divided=self.reading.is_divided)
 
     def _wait_for_first_leases(self, key: int, identity: int) -> None:
         """Wait for the syncer's answer. All other events are put back for the driver."""
@@ -272,13 +282,19 @@ class LeaderData(RankData):
     def agree(self, number: int) -> int:
         with self.lock:
             if self.send_first is not None:
-                self.send_first(self.take_answers()._replace(fault=self.requests.fault), number)
+                answers = self.take_answers()
+                answers = answers._replace(fault=self.requests.fault, awaits_owner=self.requests.awaits_owner)
+                self.send_first(answers, number)
         self._raise_if_refused()
         return number
 
     def _raise_if_refused(self) -> None:
         if self.requests.fault is not None:
-            raise DataKindError(self.requests.fault)
+            raise _refusal(self.requests.fault, awaits_owner=self.requests.awaits_owner)
+
+
+def _refusal(fault: str, *, awaits_owner: bool) -> DataKindError:
+    return OtherDataError(fault) if awaits_owner else DataKindError(fault)
 
 
 def _split_off_answers(events: list[Any]) -> tuple[list[DataGranted], list[Any]]:

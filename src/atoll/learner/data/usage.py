@@ -7,6 +7,7 @@ from typing import NamedTuple, cast
 
 from atoll.errors import ConfigError
 from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, Draw
+from atoll.protocol.plan import NEW_RECIPE_COMMAND
 
 _log = logging.getLogger("atoll")
 
@@ -66,7 +67,8 @@ class DataUsage:
         """Name the file that the script was reading when it failed."""
         if self.script_file is not None:
             _log.warning(
-                "the script failed while it had %s from atoll.files; if that file is damaged, repair it or remove it "
-                "from the list at every site",
+                "the script failed while it had %s from atoll.files; if that file is damaged, repair it, or remove "
+                "it from the list at every site and use %s",
                 self.script_file,
+                NEW_RECIPE_COMMAND,
             )

@@ -23,6 +23,8 @@ REPEAT_NS = 5 * SECOND_NS
 """Time after which a request without an answer is sent again."""
 UNREACHABLE_NS = 5 * SECOND_NS
 """Time without an answer after which the syncer counts as unreachable. Readers wait at most this long in an outage."""
+FIRST_KEY = 0
+"""The number of the first source that a script opens."""
 
 
 class FeedId(NamedTuple):
@@ -67,6 +69,8 @@ class LeaseRequests:
         self.is_private = False
         self.fault: str | None = None
         """Why the syncer does not share the data with this learner."""
+        self.awaits_owner = False
+        """Whether the run's owner can end that fault."""
         self.unreadable: tuple[UnreadableFile, ...] = ()
         """The files that this learner cannot read. The next request reports any change."""
         self.skipped_passes = 0.0
@@ -221,6 +225,7 @@ class LeaseRequests:
         self._answered_number = answer.number
         self._open_request = None
         self.fault = answer.fault or None
+        self.awaits_owner = answer.awaits_owner
         self.skipped_passes += answer.skipped_passes
         grants = []
         for feed_id, pieces in zip(request.feeds, answer.leases, strict=False):

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.common.state_machine import Average
-from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
+from atoll.learner.machine.lease_requests import FIRST_KEY, FeedId, LeaseRequests
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.data_messages import GOLDEN, DataSet, Growth, LeaseRequest, Piece, Source
 
@@ -245,7 +245,7 @@ class SharedRows:
         if requests is None or self.dataset is None or requests.is_asking(self.key):
             return
         if self.key not in requests.sources:
-            requests.open(Source.of_dataset(self.key, self.dataset._replace(is_first=not self.switches)))
+            requests.open(Source.of_dataset(self.key, self.dataset._replace(is_first=self.key == FIRST_KEY)))
         wanted_rows, min_rows = self._lease_size()
         is_low = self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows)
         if is_low or self.is_starving:

@@ -3,22 +3,24 @@
 import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 from torch import Tensor, nn
 
-from atoll.errors import ConfigError, WasteError
+from atoll.common.script_state import verifies_data
+from atoll.errors import WasteError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.division import Division, check_division, default_division
-from atoll.learner.data.row_feed import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.exchange.driver import Rank
 from atoll.learner.machine.events import Revert
 from atoll.learner.notes import note
 from atoll.learner.pytorch.base import TorchLearner
+from atoll.learner.pytorch.data.batches import UNKNOWN_PASS_BATCHES, Batches, check_is_training
 from atoll.learner.pytorch.data.fingerprint import forked_fingerprint
 from atoll.learner.pytorch.data.order import DataOrder
+from atoll.learner.pytorch.data.own_generators import reseed_torch
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.config_values import ConfigValues
 from atoll.learner.pytorch.optim.decay import DecayReader
@@ -53,7 +55,7 @@ class Learner(TorchLearner):
         rank.data.setup = rank.data.setup._replace(
             rollbacks=lambda: rank.status.rollbacks, fingerprint=forked_fingerprint
         )
-        self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
+        self._data_order = DataOrder(rank.data, seed=lambda: self._own_seed, epochs=lambda: self.length.epochs)
         self._has_surplus_batch = False
         """Whether `batches` has yielded a batch after the end of the run."""
         self._warned_of_epochs = False
@@ -103,7 +105,7 @@ class Learner(TorchLearner):
         if self._has_surplus_batch:
             return self._undo_step()
         with self.record_errors():
-            self._local.diagnostics.after_batch(is_divided=self._rank.data.reading.is_divided)
+            self._local.diagnostics.after_batch()
             skipped = self._scaler_skips.end_batch(is_reported=bool(skipped))
             if not self._optimizer_steps.ends_step(skipped=skipped):
                 self.accumulate(tokens, loss, metrics)
@@ -118,6 +120,15 @@ class Learner(TorchLearner):
         self._undone.check()
         self._adjust_hyperparameters()
         return running
+
+    def _reseed(self) -> None:
+        super()._reseed()
+        reseed_torch(self._own_seed)
+        data = self._rank.data
+        if verifies_data():
+            # `batches` seeds the loaders that it does not divide.
+            is_seeded = self._has_read_data_seed or data.usage.loader_passes is not None
+            self._local.diagnostics.watch_batches(is_seeded=is_seeded)
 
     def _check_lr_scale(self) -> None:
         lr_scale = self._rank.status.lr_scale
@@ -179,7 +190,7 @@ class Learner(TorchLearner):
         verify: bool = True,
         accumulation: int = 1,
         by: Division | None = None,
-    ) -> Iterator[Batch]:
+    ) -> Batches[Batch]:
         """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
 
         A script has epochs if it passes `epochs=` to `join` or calls `learner.epochs()`. After the end of the run, each
@@ -190,56 +201,62 @@ class Learner(TorchLearner):
         With a custom sampler, they all draw the same batches, and divide those. Any other stream is divided as `by`
         says. A loop over another loader switches the data, and the run keeps its position in the first.
 
+        All of these batches are training data, so validate with the loader itself. The result has the loader's `len`.
+
         Args:
-            loader: A `DataLoader`, or anything else that yields batches.
+            loader: A `DataLoader`, a list of batches, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
-            verify: Set this to False to skip the comparison with the other learners' data, or to begin another stream
-                on purpose.
+            verify: Set this to False to skip the comparison with the run's data, as `--no-verify-data` does.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
             by: How to divide a stream that Atoll does not know. Default: `--divide-by`, or else "batches".
                 With "batches", each learner reads the whole stream, and skips the others' batches. With "rows", it
                 reads only its own rows as `dataset[i]`, and never calls the stream's `__iter__`. A dictionary
                 `{dataset: weight, ...}` does the same for a mix of such data sets. With "seed", each learner passes its
-                own seed to `set_epoch`, and some samples repeat.
+                own seed to `set_epoch`, and some samples repeat. A generator needs this argument, and any loader that
+                cannot be divided needs "seed", such as the second of two that are read together.
 
         Raises:
-            ConfigError: An argument is invalid, or the other learners have different data.
+            ConfigError: An argument is invalid, the run has other data, or a whole pass ended without a step.
+            DataError: The rows that Atoll compares cannot be read.
         """
         check_between("accumulation", accumulation, 1, ACCUMULATION_MAX)
         check_division("by", by)
+        batches = self._draw_batches(loader, accumulation, by, shared=shared, verify=verify is not False)
+        return Batches(batches, loader)
+
+    def _draw_batches[Batch](
+        self, loader: Iterable[Batch], accumulation: int, by: Division | None, *, shared: bool, verify: bool
+    ) -> Generator[Batch]:
         if not self.running:
             yield from self._after_the_run(loader)
             return
         data = self._rank.data
         data.usage.has_private_loader |= not shared
         epoch = self.epoch
-        step_calls_before = self._optimizer_steps.batches
-        passes_before = data.usage.loader_passes
-        switches_before = data.rows.switches
         length = batch_count(loader)
         self._suggest_steps_per_epoch(length // accumulation)
         batches = self._data_order.batches(
             loader,
             shared=shared and data.usage.choice.shared,
             by_epoch=self._by_epoch,
-            verify=verify is not False,
+            verify=verify,
             accumulation=accumulation,
             by=by or default_division(),
         )
+        step_calls = self._optimizer_steps.batches
+        unstepped_batches = 0
         with self.record_errors(), contextlib.closing(batches):
-            for count, batch in enumerate(batches, 1):
+            for batch in batches:
+                pass_length = length or min(self._data_order.newest_pass_length, UNKNOWN_PASS_BATCHES)
                 yield batch
-                has_stepped = self._optimizer_steps.batches != step_calls_before
-                if self._by_epoch and count == length and not has_stepped:
-                    # A whole pass without a step is a validation, which must not count as training.
-                    if data.rows.switches != switches_before:
-                        raise ConfigError(ONE_AT_A_TIME)
-                    data.usage.loader_passes = passes_before
-                    return
                 if not self.running or self._is_epoch_over(epoch, loader):
                     return
+                has_stepped = self._optimizer_steps.batches != step_calls
+                step_calls = self._optimizer_steps.batches
+                unstepped_batches = 0 if has_stepped else unstepped_batches + 1
+                check_is_training(unstepped_batches, pass_length, max(accumulation, self._rank.status.accumulation))
 
     def _is_epoch_over(self, epoch: int, loader: Iterable[object]) -> bool:
         if not self._by_epoch or self.epoch == epoch:

@@ -1,7 +1,8 @@
 """The PyTorch learner of `ATOLL_JOIN=off`. It never touches the model, the optimizers or the schedulers."""
 
+import contextlib
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -13,6 +14,7 @@ from atoll.learner.data.plain import SoloData
 from atoll.learner.data.sampler import Sampler
 from atoll.learner.data.streams import batch_count, no_batches
 from atoll.learner.pytorch.base import TorchLearner
+from atoll.learner.pytorch.data.batches import Batches, check_is_training, pass_without_step
 from atoll.learner.pytorch.data.replay import samplers_of
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, divided_among_ranks
 from atoll.learner.pytorch.local_model import LocalModel
@@ -46,8 +48,21 @@ class SoloLearner(TorchLearner):
             return True
         return self.exchange(tokens, loss, skipped, metrics)
 
-    def batches[Batch](self, loader: Iterable[Batch], **_: Any) -> Iterator[Batch]:
+    def batches[Batch](self, loader: Iterable[Batch], *, accumulation: int = 1, **_: Any) -> Batches[Batch]:
         """Yield one pass over the loader or, in a script without epochs, pass after pass until its end."""
+        return Batches(self._training_batches(loader, accumulation), loader)
+
+    def _training_batches[Batch](self, loader: Iterable[Batch], accumulation: int) -> Generator[Batch]:
+        unstepped_batches = 0
+        with contextlib.closing(self._passes(loader)) as batches:
+            for batch in batches:
+                step_calls = self._optimizer_steps.batches
+                yield batch
+                unstepped_batches = unstepped_batches + 1 if self._optimizer_steps.batches == step_calls else 0
+                micro_batches = max(accumulation, self._solo.status.accumulation)
+                check_is_training(unstepped_batches, self._pass_length(loader), micro_batches)
+
+    def _passes[Batch](self, loader: Iterable[Batch]) -> Generator[Batch]:
         setup = self._solo.data.setup
         with divided_among_ranks(loader, setup.rank, setup.ranks):
             while self.running:
@@ -55,10 +70,10 @@ class SoloLearner(TorchLearner):
                 if self._by_epoch:
                     return
 
-    def _one_pass[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def _one_pass[Batch](self, loader: Iterable[Batch]) -> Generator[Batch]:
         epoch = self.epoch
-        length = self._pass_length(loader)
         step_calls_before = self._optimizer_steps.batches
+        length = self._pass_length(loader)
         parts: list[Any] = [*samplers_of(loader), getattr(loader, "dataset", None)]
         for part in parts:
             if hasattr(part, "set_epoch"):
@@ -73,9 +88,8 @@ class SoloLearner(TorchLearner):
                 break
         if not count:
             raise no_batches(loader)
-        if self._optimizer_steps.batches == step_calls_before:  # This was a validation.
-            self._solo.data.take_passes()
-            return
+        if self._optimizer_steps.batches == step_calls_before and self._by_epoch:
+            raise pass_without_step(count)
         self._solo.complete_epoch(epoch)
         self._finish_if_complete()
 

@@ -81,7 +81,7 @@ KINDS_BY_ALERT: dict[Alert, tuple[FindingKind | ProblemKind, ...]] = {
     Alert.ABSENT: (FindingKind.ABSENT, FindingKind.ABSENT_DATA),
     Alert.REFUSED: (FindingKind.REFUSED_SITE, ProblemKind.TICKET),
     Alert.SLOW: (FindingKind.BOTTLENECK, FindingKind.UNMERGED, FindingKind.STARVED_FRAGMENT, ProblemKind.SITE_NETWORK),
-    Alert.DATA: (FindingKind.WASTED, ProblemKind.FILES, ProblemKind.OTHER_DATA, ProblemKind.REPEATS),
+    Alert.DATA: (FindingKind.WASTED, ProblemKind.FILES, ProblemKind.REPEATS),
     Alert.RECIPE: (
         FindingKind.WRONG_PACE,
         FindingKind.OTHER_UNITS,

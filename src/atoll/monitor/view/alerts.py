@@ -11,7 +11,6 @@ ENTRIES_MAX = 256
 HARMFUL_KINDS = (
     ProblemKind.FILES,
     ProblemKind.SKIPPED_STEPS,
-    ProblemKind.OTHER_DATA,
     ProblemKind.REPEATS,
     ProblemKind.LEARNING_RATE,
     ProblemKind.OPTIMIZER,
@@ -82,8 +81,12 @@ class Alerts:
         _add_bounded(self.refusals, line.name or f"@{line.site}", line)
 
     def on_grant(self, name: str) -> None:
-        self.refusals.pop(name, None)
+        if name in self.refusals and not self.refusals[name].has_other_data:  # A site opens its data after joining.
+            del self.refusals[name]
         self.end_waste_of(name)
+
+    def on_lease(self, name: str) -> None:
+        self.refusals.pop(name, None)
 
     def end_waste_of(self, name: str) -> None:
         for text in [text for text, names in self.wasted.items() if name in names]:

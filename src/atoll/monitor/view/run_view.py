@@ -399,6 +399,7 @@ class RunView:
         sources = {piece.source for lease in line.leases for piece in lease}
         for source in sources:
             self._session(line.session).add_source(source)
+        self.alerts.on_lease(line.session.name)
         self.spikes.on_lease(line.session.name, sources)
 
     def _on_read(self, line: ReadLine) -> None:

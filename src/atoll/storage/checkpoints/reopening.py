@@ -15,7 +15,7 @@ from atoll.protocol.messages import GENERATION_SHIFT, Version
 from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.committed import Committed
-from atoll.storage.tape.data_state import CatalogEntry
+from atoll.storage.tape.data_state import CatalogEntry, DataPlan
 from atoll.storage.tape.records import (
     NO_LAST_SLOT,
     Checkpoint,
@@ -63,11 +63,11 @@ class Reopening:
         stage = None
         if self._is_other_stage:
             stage = self._stage_line("a rollback restored its checkpoint's plan", self._target.plan)
-        return self._lines(ReasonCode.ROLLED_BACK, stage)
+        return self._lines(ReasonCode.ROLLED_BACK, stage, self._data_plan_of_target())
 
     def recover(self) -> list[Record]:
         """Return the lines for a run whose newer model nobody holds. It keeps its plan."""
-        lines = self._lines(ReasonCode.ALL_LOST, None)
+        lines = self._lines(ReasonCode.ALL_LOST, None, self._state.data.plan)
         # An automatic return to a checkpoint must not revive a run that was stopped early.
         was_stopped_early = self._state.last != NO_LAST_SLOT and self._state.progress < 1
         if was_stopped_early:
@@ -76,13 +76,24 @@ class Reopening:
 
     def extend(self) -> list[Record]:
         """Return the lines that reopen a finished run with its final model."""
-        return self._lines(ReasonCode.RUN_OVER, None)
+        return self._lines(ReasonCode.RUN_OVER, None, self._state.data.plan)
 
-    def change_plan(self, plan: Plan) -> list[Record]:
-        """Return the lines after which only restarted sites are merged. Raises ConfigError for an impossible plan."""
+    def change_plan(self, plan: Plan, data_setters: tuple[str, ...] | None = None) -> list[Record]:
+        """Return the lines after which only restarted sites are merged.
+
+        Args:
+            plan: The next plan.
+            data_setters: See `DataPlan.setters`. With None, the data stays.
+
+        Raises:
+            ConfigError: The plan is impossible.
+        """
         self.position.check_can_continue(plan, is_adopted=self._config.adopt == 1)
         stage = self._stage_line("the owner changed the plan", replace(plan, stage=self._first_generation))
-        return self._lines(ReasonCode.NEW_RECIPE, stage)
+        data_plan = self._state.data.plan
+        if data_setters is not None:
+            data_plan = data_plan._replace(setters=data_setters)
+        return self._lines(ReasonCode.NEW_RECIPE, stage, data_plan)
 
     def fork_config(self, run_id: str) -> RunConfig:
         """Return the first settings of a fork, which are the present ones."""
@@ -114,7 +125,7 @@ class Reopening:
             progress=stage.progress,
         )
         reopened = replace(
-            self._reopened_line(ReasonCode.NEW_RECIPE, stage),
+            self._reopened_line(ReasonCode.NEW_RECIPE, stage, self._data_plan_of_target()._replace(setters=None)),
             slot=slot,
             checkpoint=None,
             fragments=fragments,
@@ -137,10 +148,14 @@ class Reopening:
             lr=self._state.lr,
         )
 
-    def _lines(self, code: ReasonCode, stage: StageLine | None) -> list[Record]:
-        return [*end_sessions(self._state.sessions, self._now_ns, code), self._reopened_line(code, stage)]
+    def _data_plan_of_target(self) -> DataPlan:
+        """Return the data of the checkpoint's stage, with all that scripts have opened in the present one since."""
+        return self._target.data.plan if self._is_other_stage else self._state.data.plan
 
-    def _reopened_line(self, code: ReasonCode, stage: StageLine | None) -> ReopenedLine:
+    def _lines(self, code: ReasonCode, stage: StageLine | None, data_plan: DataPlan) -> list[Record]:
+        return [*end_sessions(self._state.sessions, self._now_ns, code), self._reopened_line(code, stage, data_plan)]
+
+    def _reopened_line(self, code: ReasonCode, stage: StageLine | None, data_plan: DataPlan) -> ReopenedLine:
         target = self._target
         state = self._state
         is_rollback = code == ReasonCode.ROLLED_BACK
@@ -149,6 +164,9 @@ class Reopening:
         others = _other_checkpoints(self._committed, target, is_rollback=is_rollback)
         restored = replace(target, kind=CheckpointKind.TIMED, fragments=fragments)
         goes_back = is_rollback or code == ReasonCode.ALL_LOST or self._committed.merges_since(target) > 0
+        catalog = self._catalog()
+        numbers = {entry.number for entry in catalog}
+        planned = tuple(source for source in data_plan.sources if source.number in numbers)
         return ReopenedLine(
             now_ns=self._now_ns,
             slot=state.reached,
@@ -159,7 +177,7 @@ class Reopening:
             progress=self._present_progress() if stage is None else stage.progress,
             epochs=target.epochs,
             ended_tokens=target.tokens,
-            data=target.data._replace(catalog=self._catalog()),
+            data=target.data._replace(catalog=catalog, plan=data_plan._replace(sources=planned)),
             rollbacks=state.rollbacks + 1 if is_rollback else state.rollbacks,
             stage=stage,
         )

@@ -93,7 +93,7 @@ class IdleRun:
         The checkpoint itself must change, or a return to it after a crash would read the skipped data again.
         """
         state = self._past.snapshot.run_state()
-        target = replace(target, data=DataLedger(state.data).released())
+        target = replace(target, data=DataLedger(state.data).released()._replace(plan=target.data.plan))
         if not state.plan.length.epochs:
             return target
         plan = replace(target.plan, length=state.plan.length, has_owners_length=state.plan.has_owners_length)
@@ -107,10 +107,11 @@ class IdleRun:
             lines = end_sessions(sessions, self._past.last_ns, ReasonCode.NEW_RECIPE)
             self._write(term, list(lines))
 
-    def change_plan(self, plan: Plan) -> ReopenedLine:
+    def change_plan(self, plan: Plan, data_setters: tuple[str, ...] | None = None) -> ReopenedLine:
         """End all sessions, and continue with another plan. Reopens a finished run.
 
-        The run continues from its newest checkpoint, which has all merges unless its syncer has crashed.
+        The run continues from its newest checkpoint, which has all merges unless its syncer has crashed. The
+        arguments are those of `Reopening.change_plan`.
 
         Raises:
             ConfigError: The run cannot continue with this plan.
@@ -124,7 +125,7 @@ class IdleRun:
             if not self._past.snapshot.committed.merges_since(ancestors[-1]):
                 # The sites may have reported their last offsets after the checkpoint began.
                 target = replace(target, data=DataLedger(self._past.snapshot.run_state().data).released())
-            lines = self._reopening(target, term).change_plan(plan)
+            lines = self._reopening(target, term).change_plan(plan, data_setters)
             self._write(term, lines)
         assert isinstance(lines[-1], ReopenedLine)
         return lines[-1]

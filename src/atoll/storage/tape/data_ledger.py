@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from atoll.protocol.data_messages import PARTS, READ, Piece, PieceKey, names_in
 from atoll.protocol.messages import Draw, SessionId
 from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, StoredLeases, StoredPosition
-from atoll.storage.tape.records import DrawLine, LeaseLine, ReadLine, Record, SessionEndLine, SourceLine
+from atoll.storage.tape.records import DataPlanLine, DrawLine, LeaseLine, ReadLine, Record, SessionEndLine, SourceLine
 
 PROBES_KEPT = 16
 """Probes kept per source. A probe is the checksum of a file's first sample, and helps to recognize the source."""
@@ -92,7 +92,7 @@ class DataLedger:
             for stored in state.held
         }
         self.draws: dict[Draw, float] = dict(state.draws)
-        self.readers_max = max(state.readers_max, len(self.held))
+        self.plan = state.plan
         self._bits: dict[int, dict[int, int]] = {}
         """A cache of the results of `bits`."""
 
@@ -104,7 +104,7 @@ class DataLedger:
             for session, leases in sorted(self.held.items())
         ]
         catalog = tuple(self.catalog.values())
-        return DataState(tuple(positions), tuple(held), catalog, tuple(self.draws.items()), self.readers_max)
+        return DataState(tuple(positions), tuple(held), catalog, tuple(self.draws.items()), plan=self.plan)
 
     def released(self) -> DataState:
         """Return the positions for a checkpoint, in which the unread pieces of all sessions are free."""
@@ -128,6 +128,12 @@ class DataLedger:
             self._bits[source] = {name: block_index for block_index, name in enumerate(names)}
         return self._bits[source]
 
+    def is_begun(self, source: int) -> bool:
+        """Return whether any part of a source is read or leased."""
+        position = self.position(source)
+        untouched = sum(piece.stop - piece.start for piece in position.free.values() if not piece.offset)
+        return position.epoch > 0 or untouched < position.taken.bit_count() * self.catalog[source].block_parts
+
     def pieces_of(self, session: SessionId) -> list[Piece]:
         """Return a session's unread pieces."""
         return list(self._unread(session).values())
@@ -137,6 +143,8 @@ class DataLedger:
         match record:
             case SourceLine():
                 self._update_catalog(record)
+            case DataPlanLine():
+                self.plan = record.plan
             case ReadLine():
                 self._advance_offsets(record.session, record.read)
                 self._free_pieces(record.session, record.returned)
@@ -169,6 +177,7 @@ class DataLedger:
         if known is not None and not source.rows:
             probes = dict(known.probes) | dict(source.probes)
             source = source._replace(names=known.names + source.names, probes=tuple(probes.items())[-PROBES_KEPT:])
+            source = source._replace(unreadable=source.unreadable or known.unreadable)
         self.catalog[source.number] = source
         self._bits.pop(source.number, None)
         if line.position is not None:
@@ -177,10 +186,12 @@ class DataLedger:
             self.catalog.pop(number, None)
             self._positions.pop(number, None)
             self._bits.pop(number, None)
+        if line.forgotten:
+            kept = tuple(planned for planned in self.plan.sources if planned.number in self.catalog)
+            self.plan = self.plan._replace(sources=kept)
 
     def _lease(self, line: LeaseLine) -> None:
         held = self.held.setdefault(line.session, _SessionLeases())
-        self.readers_max = max(self.readers_max, len(self.held))
         held.number = line.number
         held.granted = line.leases
         for lease in line.leases:

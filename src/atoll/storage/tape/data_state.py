@@ -21,6 +21,8 @@ class CatalogEntry(NamedTuple):
     layout: StreamLayout | None = None
     windows: tuple[tuple[int, Fingerprint], ...] = ()
     """The later windows of a stream, each with the number of its first batch."""
+    unreadable: tuple[int, ...] = ()
+    """Names of files that a site could not read. Sites may remove these from their lists without a new plan."""
 
     @property
     def is_stream(self) -> bool:
@@ -53,6 +55,23 @@ class StoredLeases(NamedTuple):
     pieces: tuple[Piece, ...]
 
 
+class PlannedSource(NamedTuple):
+    """A source, as an accepted script has listed it."""
+
+    number: int
+    files: bytes
+    """One bit for each of the source's blocks: whether the list has it."""
+    weight: float
+
+
+class DataPlan(NamedTuple):
+    """The data with which a script may begin."""
+
+    sources: tuple[PlannedSource, ...] = ()
+    setters: tuple[str, ...] | None = None
+    """Set by the owner: the learners of which the first to list its data replaces `sources`. Empty: any learner."""
+
+
 class DataState(NamedTuple):
     """The run's position in each source, and each session's leases."""
 
@@ -62,8 +81,9 @@ class DataState(NamedTuple):
     """Checkpoints leave the catalog empty, because it can be large."""
     draws: tuple[tuple[Draw, float], ...] = ()
     """The passes that were read in each independent order."""
-    readers_max: int = 0
-    """The most sessions that have held leases at the same time."""
+    unused: int = 0
+    """Keeps the position of a field that version 0.12 has stored."""
+    plan: DataPlan = DataPlan()
 
 
 NO_DATA = DataState()

@@ -19,7 +19,7 @@ from atoll.protocol.messages import ContributionId, Delay, Draw, SessionId, Vers
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import OutcomeKind, Reason
-from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, StoredPosition
+from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataPlan, DataState, StoredPosition
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
@@ -718,7 +718,7 @@ class SessionEndLine:
 
 @dataclass(frozen=True, slots=True)
 class SourceLine:
-    """A source of data is new, or has new files or windows."""
+    """A source of data is new, or has new files, windows or unreadable files."""
 
     now_ns: int
     source: CatalogEntry
@@ -727,6 +727,14 @@ class SourceLine:
     """The position at which a data set begins. One that has grown inherits it from the shorter one."""
     forgotten: tuple[int, ...] = ()
     """Old sources that are dropped, to limit the size of the ledger."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataPlanLine:
+    """The data with which a script may begin has changed."""
+
+    now_ns: int
+    plan: DataPlan
 
 
 @dataclass(frozen=True, slots=True)
@@ -805,6 +813,8 @@ class RefusalLine:
     """The reason and its remedy."""
     proposal: Proposal | None = None
     """The plan that its script states, if that is the reason. The owner may take it later."""
+    has_other_data: bool = False
+    """Whether it has joined, but its data is not the plan's. The owner may confirm that data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -842,6 +852,7 @@ Record = (
     | SettingsLine
     | SessionEndLine
     | SourceLine
+    | DataPlanLine
     | LeaseLine
     | ReadLine
     | DrawLine

@@ -206,7 +206,7 @@ class RunSnapshot:
         self._norms = _RecentNorms(state.seen, self._steps_max)
         self._data = DataLedger(state.data)
         self._changes = dict(state.changes)
-        self._problems = state.problems
+        self._problems = tuple(problem for problem in state.problems if problem.kind in INHERITED_KINDS)
         self._rollbacks = state.rollbacks
         self._adoption = state.adoption
         self._stage = state.stage

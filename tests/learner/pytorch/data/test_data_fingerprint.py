@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import random
 from collections.abc import Callable
@@ -12,8 +13,9 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import BatchSampler, DataLoader, Dataset, Subset
 
+from atoll.errors import ConfigError, DataError, DataUnreachableError
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint, forked_fingerprint
 from atoll.protocol.data_messages import Fingerprint
 from atoll.syncer.machine.data.datasets import fingerprint_difference
@@ -28,11 +30,18 @@ def values(seed: int) -> np.ndarray:
     return np.random.default_rng(seed).integers(256, size=(8, 8))
 
 
+def masked(row: int, chances: Any) -> np.ndarray:
+    return np.where(np.asarray(chances) < 0.15, 0, values(row).ravel())
+
+
 ROWS: dict[str, Callable[[int], Any]] = {
     "tokens": lambda n: {"ids": torch.tensor(values(n)[0]), "mask": [1] * 8},
     "a long prompt": lambda n: {"ids": [*range(500), n]},
     "only labels": lambda n: (n % 100, np.int64(values(n)[0, 0] % 2)),
     "augmented inputs": lambda n: (torch.rand(2), np.int64(n)),
+    "masked tokens": lambda n: {"ids": masked(n, torch.rand(64).numpy()), "mask": [1] * 8},
+    "only augmented floats": lambda n: values(n) + np.random.rand(8, 8),
+    "the process seed": lambda n: masked(n, np.random.default_rng([torch.initial_seed(), n]).random(64)),
     "text": str,
     "messages": lambda n: {"messages": [{"content": f"count to {n}"}]},
     "bytes": lambda n: values(n).tobytes(),
@@ -74,15 +83,61 @@ def test_augmentation__floats_and_folders__do_not_count() -> None:
         return {"label": index, "flipped": flipped, "score": 0.1 * len(folder), "file": f"{folder}/{index}.png"}
 
     assert fingerprint(lambda n: row(n, "/a")) == fingerprint(lambda n: row(n, "../c")) != ()
-    assert fingerprint(lambda _: torch.randint(100, (4,))) == ()
 
 
-def test_augmentation_that_follows_the_process_seed__does_not_count() -> None:
-    assert fingerprint(lambda index: np.random.default_rng([torch.initial_seed(), index]).integers(100, size=4)) == ()
+@pytest.mark.parametrize(
+    ("create", "draw"),
+    [
+        (random.Random, lambda chance: [chance.random() for _ in range(64)]),
+        (np.random.default_rng, lambda chance: chance.random(64)),
+        (np.random.RandomState, lambda chance: chance.rand(64)),
+        (torch.Generator, lambda chance: torch.rand(64, generator=chance)),
+    ],
+)
+def test_a_transform_with_its_own_generator__is_compared__and_keeps_its_state(create, draw) -> None:
+    class Masked(Dataset):
+        def __init__(self, first: int) -> None:
+            self.first = first
+            self.transforms = [SimpleNamespace(chance=create())]
+
+        def __getitem__(self, index: int) -> np.ndarray:
+            return masked(self.first + index, draw(self.transforms[0].chance))
+
+    datasets = [Masked(first) for first in (0, 0, 100)]
+    untouched = copy.deepcopy(datasets[0])
+    ours, same, other = (data_fingerprint(DataLoader(Subset(each, range(100)))) for each in datasets)
+    assert ours == same
+    assert fingerprint_difference(ours, other)
+    assert np.array_equal(datasets[0][0], untouched[0])
 
 
-def test_a_data_set_that_only_reads_batches__has_no_fingerprint() -> None:
-    assert fingerprint(lambda indices: list(map(str, indices))) == ()
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [(lambda _: random.SystemRandom().random(), "differs between two reads"), (lambda _: object(), "finds no tensors")],
+)
+def test_rows_that_cannot_be_compared__are_refused__with_the_waiver(row, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"{message}.*verify=False"):
+        fingerprint(row)
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"), [(KeyError("row"), DataError), (TimeoutError("slow"), DataUnreachableError)]
+)
+def test_a_read_error__is_raised__with_the_waiver(error: Exception, kind: type[Exception]) -> None:
+    def fail(_: int) -> None:
+        raise error
+
+    with pytest.raises(kind, match=f"{type(error).__name__}.*verify=False"):
+        fingerprint(fail)
+
+
+def test_a_data_set_that_only_reads_batches__is_compared() -> None:
+    def of(first: int) -> Fingerprint:
+        methods = {"__len__": lambda _: 100, "__getitem__": lambda _, rows: [first + row for row in rows]}
+        batches = BatchSampler(range(100), 4, drop_last=False)
+        return data_fingerprint(DataLoader(type("Rows", (), methods)(), None, sampler=batches))
+
+    assert fingerprint_difference(of(0), of(100))
 
 
 def test_random_state__is_unchanged() -> None:
@@ -95,7 +150,7 @@ def test_random_state__is_unchanged() -> None:
         action()
         return draw()
 
-    assert after(lambda: fingerprint(draw)) == after(lambda: fingerprint(lambda _: draw()[3])) == after(lambda: None)
+    assert after(lambda: fingerprint(draw)) == after(lambda: fingerprint(lambda n: n)) == after(lambda: None)
 
 
 class OwnProcessRows(Dataset):
@@ -125,5 +180,6 @@ def test_rows__are_read_in_this_process__only_if_they_are_on_a_gpu(error: str | 
 
 def test_rows_that_fail_for_another_reason__open_no_file_in_this_process() -> None:
     rows = OwnProcessRows("the file is locked")
-    assert forked_fingerprint(rows) == ()
+    with pytest.raises(DataError, match=r"\(RuntimeError: the file is locked\).*verify=False"):
+        forked_fingerprint(rows)
     assert rows.reads == 0

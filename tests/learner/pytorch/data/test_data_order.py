@@ -65,7 +65,7 @@ class Prompts(Sampler[int]):
 
 
 class Session(DataOrder):
-    data_seed = BaseLearner.data_seed
+    data_seed = BaseLearner._own_seed
 
     def __init__(self, name: str, generation: int = 1, leases: RankData | None = None) -> None:
         self.name = name
@@ -128,7 +128,7 @@ def test_data_without_shuffling__begins_anywhere__and_other_loops_keep_its_order
     assert rows[0] > 0
     assert torch.equal(rows, ROWS.roll(-int(rows[0])))
     assert torch.equal(torch.cat(list(loader)), ROWS)
-    assert len({next(Session(name).batches(list(range(1000)))) for name in "abc"}) == 3
+    assert len({next(Session(name).batches(list(range(1000)), by="seed")) for name in "abc"}) == 3
 
 
 def test_custom_batches__stay_whole() -> None:
@@ -164,9 +164,10 @@ def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ra
 def test_stream__counts_as_a_pass_at_its_last_batch__and_by_the_batch_from_then_on(make: Callable[[], Any]) -> None:
     session = Session("a", leases=Reader())
     loader = make()
-    passes = [session._leases.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 20)]
+    by = None if isinstance(loader, DataLoader) else "seed"
+    passes = [session._leases.take_passes() for _ in islice(session.batches(loader, by_epoch=True, by=by), 20)]
     assert passes == [0] * 19 + [1]
-    next(session.batches(loader if isinstance(loader, DataLoader) else make(), by_epoch=True))
+    next(session.batches(loader if isinstance(loader, DataLoader) else make(), by_epoch=True, by=by))
     assert session._leases.take_passes() == 0.05
 
 
@@ -188,7 +189,7 @@ def test_two_loops_over_one_loader__both_continue__and_count_once() -> None:
 @pytest.mark.parametrize(("kind", "passes"), [("shuffle", 2 / 8), ("distributed", 1 / 4), ("fixed order", 1 / 8)])
 def test_batch__counts_for_all_ranks__and_a_second_loader_does_not_count(kind: str, passes: float) -> None:
     session = Session("a", leases=Reader(leased=32, ranks=2))
-    next(zip(session.batches(loaders()[kind]), session.batches([1, 2]), strict=True))
+    next(zip(session.batches(loaders()[kind]), session.batches([1, 2], by="seed"), strict=True))
     assert session._leases.take_passes() == passes
 
 
@@ -198,7 +199,7 @@ def test_an_empty_loader__is_an_error() -> None:
 
 
 def test_a_generator_that_has_ended__is_an_error_that_says_so() -> None:
-    batches = Session("a").batches(row for row in (1, 2))
+    batches = Session("a").batches((row for row in (1, 2)), by="seed")
     assert [next(batches), next(batches)] == [1, 2]
     with pytest.raises(ConfigError, match="the loader is a generator, which can be read only once"):
         next(batches)
@@ -241,9 +242,31 @@ def test_a_loader_without_shuffling__is_shared_in_its_order() -> None:
     assert found == [*range(32), *range(16)]
 
 
+def test_a_loader_that_cannot_be_divided__needs_an_argument() -> None:
+    class Keys:
+        def __getitem__(self, key: str) -> int:
+            return len(key)
+
+    for loader in (iter(range(99)), DataLoader(Keys(), sampler=["a", "bb"])):
+        with pytest.raises(ConfigError, match='pass by="seed"'):
+            next(Session("a").batches(loader))
+        next(Session("a").batches(loader, by="seed"))
+        next(Session("a").batches(loader, shared=False))
+
+
+def test_a_newer_loop__is_divided_in_place_of_an_open_one__which_may_return_only_after_it() -> None:
+    session = Session("a", leases=Reader(leased=320))
+    first, second, third = (session.batches(DataLoader(range(n, n + 32), 4)) for n in (0, 100, 200))
+    assert [next(first)[0], next(second)[0]] == [0, 100]
+    second.close()
+    assert [next(first)[0], next(third)[0]] == [0, 200]
+    with pytest.raises(ConfigError, match=r'two loaders .* at the same time.*by="seed"'):
+        next(first)
+
+
 def test_two_loaders_at_once__have_different_orders() -> None:
     session = Session("a", leases=Reader(leased=320))
-    first, second = (session.batches(DataLoader(ROWS, batch_size=8, shuffle=True)) for _ in range(2))
+    first, second = (session.batches(DataLoader(ROWS, batch_size=8, shuffle=True), by=by) for by in (None, "seed"))
     pairs = [(a.tolist(), b.tolist()) for a, b in islice(zip(first, second, strict=True), 4)]
     assert all(a != b for a, b in pairs)
     assert sorted(row for _, b in pairs for row in b) == ROWS.tolist()

@@ -89,13 +89,12 @@ def test_late_learner__starts_in_the_current_epoch__and_its_surplus_passes_chang
 
 
 @pytest.mark.slow
-def test_peeks_and_validations__keep_the_epochs(start) -> None:
+def test_peeks__keep_the_epochs(start) -> None:
     script = Script(address_of(start("syncer", settings={"interval": 240, "fragments": 1})), epochs=3)
     learner = script.learner
     batches = ROWS // BATCH
     next(peek := learner.batches(script.loader))
     assert len(script.epoch()) == batches - 1
-    assert len(list(learner.batches(DataLoader(range(9), 2), shared=False))) == 5
     assert len(script.epoch()) == batches
     assert len(script.epoch()) < 200, "the run does not wait for its next slot"
     assert next(peek, None) is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 import torch
 
 from atoll.learner.pytorch.checks.first_batches import FirstBatches
-from atoll.protocol.messages import Advice, Counters, Leave, RefusalKind, Refuse, Report, Timings
+from atoll.protocol.messages import HIDDEN_BATCHES, Advice, Counters, Leave, RefusalKind, Refuse, Report, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.events import StreamClosed
 from tests.support.syncer_bench import Bench
@@ -18,6 +19,7 @@ from tests.support.syncer_bench import Bench
 def checksum(seed: int, wrap=lambda model: model, tokens: int = 100) -> int:
     model = wrap(torch.nn.Embedding(100, 2))
     chance = torch.Generator().manual_seed(seed)
+    model(input=torch.zeros(2, 8, dtype=torch.int64))  # The check begins after the first step.
     check = FirstBatches(model)
     for _ in range(5):
         model(input=torch.randint(tokens, (2, 8), generator=chance))
@@ -30,7 +32,7 @@ def checksum(seed: int, wrap=lambda model: model, tokens: int = 100) -> int:
 
 def test_checksum__depends_only_on_the_training_batches() -> None:
     assert 0 != checksum(0) == checksum(0) != checksum(1)
-    assert checksum(0, tokens=1) == 0
+    assert checksum(0, tokens=1) == HIDDEN_BATCHES
 
 
 class Ignoring(torch.nn.Module):
@@ -49,16 +51,33 @@ class Ignoring(torch.nn.Module):
     ],
     ids=["replay last", "replay first", "an object", "an array", "texts"],
 )
-def test_an_input_that_all_sites_share__does_not_make_their_batches_equal(passes) -> None:
+def test_an_input_that_all_sites_share__does_not_hide_whether_their_batches_are_equal(passes) -> None:
     checksums = []
-    for site in range(2):
+    for site in (0, 0, 1):
         check = FirstBatches(model := Ignoring())
         for step in range(5):
             for inputs in passes(torch.tensor([site, step]), torch.tensor([step])):
                 model(*inputs)
             check.after_batch()
         checksums.append(check.checksum())
-    assert checksums == [0, 0] or checksums[0] != checksums[1]
+    assert 0 != checksums[0] == checksums[1] != checksums[2]
+
+
+@pytest.mark.parametrize(
+    ("is_seeded", "draw", "expected"), [(False, int, HIDDEN_BATCHES), (True, int, 0), (False, random.random, 0)]
+)
+def test_hidden_inputs__are_reported__unless_they_follow_the_learners_seed(is_seeded, draw, expected: int) -> None:
+    check = FirstBatches(model := Ignoring(), is_seeded=is_seeded)
+    for _ in range(5):
+        model.forward(draw())  # No hook runs, as in a compiled step.
+        check.after_batch()
+    assert check.checksum() == expected
+
+
+def test_a_second_learner_with_hidden_inputs__is_stopped__with_the_waiver() -> None:
+    [refusal] = fleet({"a": HIDDEN_BATCHES, "b": HIDDEN_BATCHES}).sent_to("b", Refuse)
+    assert "learner.data_seed" in refusal.message
+    assert "--no-verify-data" in refusal.message
 
 
 @pytest.mark.slow

@@ -17,8 +17,8 @@ import atoll
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.data import numbered_stream
 from atoll.protocol.data_messages import DataRequest, DataSet, LeaseRequest, Source
-from atoll.protocol.messages import WASTED, Draw, Report
-from atoll.storage.tape.records import LeaseLine, NoticeLine, SessionEndLine, SourceLine
+from atoll.protocol.messages import Draw, Report
+from atoll.storage.tape.records import LeaseLine, SessionEndLine, SourceLine
 from tests.support.data_fleet import Fleet, Site
 from tests.support.source_kinds import DIVISIONS, LOADERS, Numbers, Place, Stream
 from tests.support.syncer_bench import restarted
@@ -124,12 +124,11 @@ def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gon
     first.rows(30)
     first.kill()
     restarted(fleet.bench)
-    with pytest.raises(ConfigError, match=r"begins with other batches.*do not restore.*verify=False.*--init"):
+    with pytest.raises(ConfigError, match=r"begins with other batches.*do not restore.*--new-recipe"):
         site_with(fleet, 500).step()
     unverified = site_with(fleet)
     unverified.read(lambda: DataLoader(Numbers(500), 4), verify=False)
     assert unverified.rows() == [500, 501, 502, 503]
-    assert any(line.about == WASTED and "verify=False" in line.text for line in fleet.bench.written(NoticeLine))
     assert "is new to the run" in fleet.notices[-1]
     assert site_with(fleet, 500).rows()[0] > 503
 
@@ -316,12 +315,28 @@ def test_a_lease_behind_the_iterators__goes_to_the_next_site_that_starts() -> No
     assert set(range(2000)) <= set(rows)
 
 
-def test_a_stream_between_the_epochs_over_rows__is_a_validation() -> None:
-    site = Site(Fleet(epochs=2), lambda: DataLoader(range(1000), 4))
-    site.rows(5)
-    site.read(lambda: DataLoader(Numbers(), 4))
-    assert site.rows() == [0, 1, 2, 3]
-    assert site.leader.rows.switches == 0
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("rows", "stream"), ("rows", "files"), ("files", "stream"), ("files", "rows"), ("stream", "list")],
+)
+def test_a_loader_that_a_later_epoch_switches_to__is_divided(first: str, second: str) -> None:
+    def loader_of(kind: str) -> Any:
+        return {
+            "rows": lambda: DataLoader(range(100_000), 4),
+            "stream": lambda: DataLoader(Numbers(), 4),
+            "files": lambda: LOADERS["indexable stream"](Place()),
+            "list": lambda: [[row] for row in range(5000)],
+        }[kind]()
+
+    fleet = Fleet(2, epochs=2)
+    fleet.by = "rows" if first == "files" else None
+    sites = [Site(fleet, lambda: loader_of(first)) for _ in range(2)]
+    fleet.by = "rows" if second == "files" else None
+    for site in sites:
+        site.rows(3)
+        site.read(lambda: loader_of(second))
+    rows = [row for _ in range(30) for site in sites for row in site.rows()]
+    assert len(set(rows)) == len(rows)
 
 
 def test_a_refusal_after_the_first_wait__stops_the_site() -> None:
@@ -369,9 +384,10 @@ def test_unequal_ranks__are_refused__and_the_remedy_works() -> None:
     with pytest.raises(ConfigError, match='by="rows"'):
         start(ranks=1).step()
     fleet.by = "rows"
-    with pytest.raises(ConfigError, match="restart learner s0 first"):
+    with pytest.raises(ConfigError, match="--new-recipe"):
         start(ranks=1).step()
     first.stop()
+    fleet.confirm_data()
     rows = start(ranks=2).rows(100) + start(ranks=1).rows(100)
     assert len(set(rows)) == len(rows)
 

@@ -48,7 +48,7 @@ def assert_disjoint(rows: dict[str, list[int]], ranks: int) -> list[int]:
 
 
 def test_a_site_that_repeats_anothers_batches__is_stopped__with_the_remedy(start_atoll, tmp_path: Path) -> None:
-    status, output, rows = train(start_atoll, tmp_path, "generator")
+    status, output, rows = train(start_atoll, tmp_path, "undivided")
     assert status == 1, output
     assert "trains on the same batches as learner" in output
     assert "learner.data_seed" in output
@@ -68,7 +68,7 @@ def test_sites_of_two_ranks__divide_a_stream_by_batches__or_by_seed(start_atoll,
     assert f"the sites divide this stream by {by}" in (tmp_path / "run/logs/l1.log").read_text()
 
 
-def test_a_site_with_other_ranks__is_stopped_for_good__and_the_remedy_works(start_atoll, tmp_path: Path) -> None:
+def test_a_site_with_other_ranks__waits__and_the_remedy_works(start_atoll, tmp_path: Path) -> None:
     def start_site(name: str, *launcher: str):
         return start_atoll("run", "--", *launcher, SHARDED_STREAM, ATOLL_JOIN="./run", ATOLL_NAME=name)
 
@@ -79,10 +79,10 @@ def test_a_site_with_other_ranks__is_stopped_for_good__and_the_remedy_works(star
     first = start_site("a", *two_ranks)
     wait_for((tmp_path / "a.1.rows").exists, "the first step", of=first, deadline_s=120)
     refused = start_site("b", sys.executable)
-    output, _ = refused.communicate(timeout=120)
-    assert refused.returncode == 1, output
-    assert "with ranks=1 and batch_size=4, but the run with ranks=2" in output
-    assert "restarting it" not in output
+    waiting = next(line for line in refused.stdout if "b waits: " in line)
+    assert "with ranks=1 and batch_size=4, but the run with ranks=2" in waiting
+    refused.terminate()
+    refused.communicate(timeout=120)
     assert not (tmp_path / "b.0.rows").exists()
 
     second = start_site("b", *two_ranks)
@@ -93,13 +93,12 @@ def test_a_site_with_other_ranks__is_stopped_for_good__and_the_remedy_works(star
     assert_disjoint(rows_in(tmp_path), ranks=4)
 
 
-def test_a_script_that_restores_its_loader__is_stopped_for_good__with_the_remedy(start_atoll, tmp_path: Path) -> None:
+def test_a_script_that_restores_its_loader__waits__with_the_remedy(start_atoll, tmp_path: Path) -> None:
     options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
     run = start_atoll("run", *options, "--", sys.executable, SHARDED_STREAM, "crash")
-    output, _ = run.communicate(timeout=250)
-    assert run.returncode == 1, output
-    assert "do not restore the loader's position" in output
-    assert output.count("restarting it") == 1
+    assert "do not restore the loader's position" in next(line for line in run.stdout if " waits: " in line)
+    run.terminate()
+    run.communicate(timeout=120)
     rows = [row for own in rows_in(tmp_path).values() for row in own]
     assert len(set(rows)) == len(rows)
 

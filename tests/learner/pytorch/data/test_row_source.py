@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import random
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -100,7 +102,8 @@ def test_a_site__reads_little_more_than_its_own_rows(clock) -> None:
     sites = [Site(fleet, lambda dataset=dataset: DataLoader(dataset, 8)) for dataset in datasets]
     rows = [row for _ in range(300) for site in sites for row in site.rows()]
     assert len(set(rows)) == len(rows)
-    assert set(datasets[0].read) & set(datasets[1].read) == {0, ROWS - 1}, "these identify the data set"
+    ends = {*range(4), *range(ROWS - 4, ROWS)}
+    assert set(datasets[0].read) & set(datasets[1].read) == ends, "these identify the data set"
 
 
 def test_a_weighted_mix__keeps_its_weights__and_repeats_nothing__on_unequal_ranks(clock) -> None:
@@ -113,10 +116,34 @@ def test_a_weighted_mix__keeps_its_weights__and_repeats_nothing__on_unequal_rank
     assert sum(row < 4000 for row in rows) / len(rows) == pytest.approx(0.9, abs=0.02)
 
 
-def test_a_validation_between_epochs__needs_no_rows(clock) -> None:
-    fleet = Fleet(epochs=2)
+class Mosaic(Library):
+    """Has the attributes of Mosaic's `StreamingDataset` over two streams."""
+
+    samples_per_stream = (3200, 3201)
+
+    def __init__(self, *proportions: float) -> None:
+        super().__init__()
+        self.streams = [SimpleNamespace(proportion=share, repeat=2 * share) for share in proportions]
+
+
+@pytest.mark.parametrize(("share", "sources"), [(0.8, 2), (0.5, 1)])
+def test_mosaics_streams__keep_their_proportions(share: float, sources: int, clock) -> None:
+    fleet = Fleet()
     fleet.by = "rows"
-    site = Site(fleet, lambda: DataLoader(Library(), 8))
-    site.rows(3)
-    site.read(lambda: DataLoader(WithoutRows(), 4))
-    assert site.rows() == [0, 1, 2, 3]
+    rows = Site(fleet, lambda: DataLoader(Mosaic(share, 1 - share), 8)).rows(400)
+    assert sum(row < 3200 for row in rows) / len(rows) == pytest.approx(share, abs=0.05 * (3 - sources))
+    assert len(fleet.bench.core._ctx.data.catalog) == sources
+
+
+@pytest.mark.parametrize("row", [lambda n: n + random.randrange(2), lambda n: n / 7], ids=["random", "floats"])
+def test_other_rows__are_refused__although_their_blocks_have_the_same_names(row, clock) -> None:
+    def start(offset: int) -> None:
+        kind = type("Rows", (Library,), {"__getitem__": lambda _, index: row(range(ROWS)[index] + offset)})
+        Site(fleet, lambda: DataLoader(kind(), 8)).step()
+
+    fleet = Fleet()
+    fleet.by = "rows"
+    start(0)
+    start(0)
+    with pytest.raises(ConfigError, match="other data than the run"):
+        start(10**5)

@@ -33,6 +33,7 @@ def train(learner: atoll.Learner, rows: range, steps: int) -> list[int]:
 
 
 def test_each_data_set__keeps_its_position__also_if_it_grows(learner: atoll.Learner) -> None:
+    assert len(learner.batches(DataLoader(range(80), 8))) == 10
     phases = range(10_000), range(50_000, 60_000), range(10_000), range(12_000)
     seen = [train(learner, rows, 40) for rows in phases]
     assert [set(each) <= set(rows) for each, rows in zip(seen, phases, strict=True)] == [True] * 4
@@ -40,8 +41,22 @@ def test_each_data_set__keeps_its_position__also_if_it_grows(learner: atoll.Lear
 
 
 @pytest.mark.slow
-def test_a_validation_through_batches__is_an_error_with_the_remedy(learner: atoll.Learner) -> None:
-    next(learner.epochs())
+@pytest.mark.parametrize(("has_epochs", "shared"), [(True, True), (False, True), (True, False)])
+def test_a_validation_through_batches__is_an_error_with_the_remedy(learner, has_epochs: bool, shared: bool) -> None:
+    if has_epochs:
+        next(learner.epochs())
     train(learner, range(1000), 4)
     with pytest.raises(ConfigError, match="for validation, loop over the loader directly"):
-        list(learner.batches(DataLoader(range(80), 8)))
+        list(learner.batches(DataLoader(range(80), 8), shared=shared))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_divided", [False, True])
+def test_the_first_step__reseeds_a_script__only_if_it_draws_its_own_batches(learner, is_divided: bool) -> None:
+    if is_divided:
+        next(learner.batches(DataLoader(range(10_000), 8)))
+    torch.manual_seed(0)
+    learner.step(tokens=8)
+    seed = torch.initial_seed()
+    learner.step(tokens=8)
+    assert (seed == 0, torch.initial_seed()) == (is_divided, seed)

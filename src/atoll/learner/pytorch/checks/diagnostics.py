@@ -72,17 +72,23 @@ class Diagnostics:
             "weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=steps_model_weights
         )
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
-        self._batches = Guarded("identical batches", lambda: FirstBatches(model), enabled=self._may_sample)
+        self._batches: FirstBatches | None = None
+        self._model = model
+        self._leads = leads
 
     def after_join(self, exchanged: Iterable[Tensor]) -> None:
         """Record that these tensors of the model hold the run's values."""
         self._copies(lambda check: check.after_join(exchanged))
 
-    def after_batch(self, *, is_divided: bool = False) -> None:
-        """Run the checks of a batch. If the syncer divides the data, the check for identical batches is not needed."""
-        if is_divided:
-            self._batches.close()
-        self._batches(FirstBatches.after_batch)
+    def watch_batches(self, *, is_seeded: bool) -> None:
+        """Begin the check for identical batches, which a script needs if it draws them itself."""
+        if self._leads:
+            self._batches = FirstBatches(self._model, is_seeded=is_seeded, may_sample=self._may_sample)
+
+    def after_batch(self) -> None:
+        """Run the checks of a batch."""
+        if self._batches is not None:
+            self._batches.after_batch()
 
     def after_optimizer_step(self, step: int, progress: float) -> None:
         """Run the checks of an optimizer step."""
@@ -102,12 +108,13 @@ class Diagnostics:
     def add_to(self, report: Report) -> Report:
         """Return the report with the checksums that the syncer compares between learners."""
         frozen = self._frozen(lambda check: check.checksums)
-        batches = self._batches(FirstBatches.checksum)
-        return replace(report, frozen=frozen or (), first_batches=batches or 0)
+        batches = 0 if self._batches is None else self._batches.checksum()
+        return replace(report, frozen=frozen or (), first_batches=batches)
 
     def close(self) -> None:
         """Remove all hooks from the model."""
         self._monitor.close()
         self._frozen.close()
         self._copies.close()
-        self._batches.close()
+        if self._batches is not None:
+            self._batches.close()

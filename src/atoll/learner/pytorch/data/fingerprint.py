@@ -1,33 +1,43 @@
 """Fingerprints a data set, so that the syncer notices a learner whose rows differ.
 
-Three things may differ between machines with the same data, and do not count:
+Each row is read with a seed of its own, so random masks and crops are the same everywhere. Four things may still differ
+between machines with the same data, and do not count:
 - whatever all rows have in common, such as today's date in a chat template
 - the last digits of floats, and of decoded images and sound
-- fields that differ between two reads of a row, because they are augmented at random
+- random floats, if another field identifies the rows
+- fields that differ between two reads with the same seed
+
+A data set that leaves nothing to compare is refused.
 """
 
 import itertools
 import os
-import random
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, Dataset
 
+from atoll.errors import ConfigError, DataError, DataUnreachableError
+from atoll.learner.data.read_errors import may_be_outage, public_error
 from atoll.learner.exchange.model_fragments import odd_stride
 from atoll.learner.pytorch.data.replay import global_seed
+from atoll.learner.pytorch.data.seeded_reads import all_seeded, generators_in
 from atoll.learner.pytorch.flat import sample
 from atoll.policy.fingerprint_rows import fingerprint_rows
-from atoll.protocol.data_messages import FIELD_LENGTH_MAX, FIELDS_MAX, FLOATS, Fingerprint
+from atoll.protocol.data_messages import FIELD_LENGTH_MAX, FIELDS_MAX, FLOATS, WAIVER, Fingerprint
 
 VALUES_MAX = 4096
 """At most this many values of a field are read."""
 FORKED_READ_S = 60
+SEEDS = 2**32
+"""Number of seeds that NumPy accepts."""
 READ_FIELDS_MAX = 256
 """Limit on the fields of a row. Each item of a list is a field."""
+DEPTH_MAX = 8
+"""Levels of containers that `leaves_of` opens. Objects may refer to each other in a circle."""
 
 
 class Field(NamedTuple):
@@ -43,37 +53,131 @@ class Field(NamedTuple):
     """Checksum of the rough size of its floats. The shingles ignore an offset that all of them have."""
 
 
+class RowReads(NamedTuple):
+    """The fields of one row, from three reads."""
+
+    first: dict[str, Field]
+    same_seed: dict[str, Field]
+    other_seed: dict[str, Field]
+
+
 def data_fingerprint(loader: Any) -> Fingerprint:
-    """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
-    try:
-        reads = _read_rows(loader.dataset, worker_options(loader))
-    except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
-        return ()
-    return _rows_fingerprint(reads)
+    """Return the fingerprint of a few rows of the loader's data set.
+
+    Raises:
+        DataError: The rows cannot be read.
+        ConfigError: They have nothing that can be compared.
+    """
+    # Without automatic batching, a sampler of batches passes whole lists of indices to the data set.
+    has_batch_sampler = getattr(loader, "batch_sampler", None) is not None
+    takes_lists = not has_batch_sampler and isinstance(getattr(loader, "sampler", None), BatchSampler)
+    return _rows_fingerprint(_read_rows(loader.dataset, worker_options(loader), takes_lists=takes_lists))
 
 
 def forked_fingerprint(dataset: Any) -> Fingerprint:
     """Return the fingerprint of a data set whose loader is unknown. Its workers must not inherit open files."""
     try:
         reads = _read_rows(dataset, {"num_workers": 1, "multiprocessing_context": "fork", "timeout": FORKED_READ_S})
-    except Exception as error:
+    except DataError as error:
         # A forked child cannot use CUDA, so rows on a GPU have no workers, and this process may read them.
-        return data_fingerprint(DataLoader(dataset)) if "CUDA" in str(error) else ()
+        if "CUDA" not in str(error.__cause__):
+            raise
+        reads = _read_rows(dataset, {})
     return _rows_fingerprint(reads)
 
 
-def _read_rows(dataset: Any, options: dict[str, Any]) -> list[dict[str, Field]]:
-    """Read some rows, and then all of them again, with these options of a DataLoader."""
-    indices = fingerprint_rows(len(dataset))
-    with global_seed(0):
-        return list(DataLoader(dataset, None, sampler=indices + indices, collate_fn=_fields, **options))
+def rows_checksum(dataset: Any, rows: Sequence[int]) -> int:
+    """Return one checksum of these rows, which this process reads. Raises ConfigError if nothing can be compared."""
+    reader = _RowReader(dataset)
+    columns = _comparable_columns([reader[row] for row in rows])
+    exact = [[field.checksum for field in column] for name, column in columns.items() if not name.startswith(FLOATS)]
+    floats = [[field.magnitude for field in column] for name, column in columns.items() if name.startswith(FLOATS)]
+    return _checksum((exact, floats))
 
 
-def _rows_fingerprint(reads: list[dict[str, Field]]) -> Fingerprint:
-    """Return the fingerprint of the fields in which both reads of the rows agree."""
-    rows = len(reads) // 2
-    stable = {name: column[:rows] for name, column in _columns(reads).items() if column[:rows] == column[rows:]}
-    return _fingerprint(stable | _magnitudes(stable))
+class _RowReader:
+    """A data set whose items are the `RowReads` of another."""
+
+    def __init__(self, dataset: Any, *, takes_lists: bool = False) -> None:
+        self._dataset = dataset
+        self._takes_lists = takes_lists
+        self._generators: list[Any] | None = None
+
+    def __getitem__(self, row: int) -> RowReads:
+        if self._generators is None:
+            with global_seed(0):
+                self._read(row)  # A data set may create its generators at its first use.
+            self._generators = generators_in(self._dataset)
+        reads = []
+        for seed in (2 * row, 2 * row, 2 * row + 1):
+            with all_seeded(self._generators, seed % SEEDS):
+                reads.append(fields_of(self._read(row)))
+        return RowReads(*reads)
+
+    def _read(self, row: int) -> Any:
+        if self._takes_lists:
+            return self._dataset[[row]]
+        if getattr(type(self._dataset), "__getitem__", None) in (None, Dataset.__getitem__):
+            return self._dataset.__getitems__([row])
+        return self._dataset[row]
+
+
+def _read_rows(dataset: Any, options: dict[str, Any], *, takes_lists: bool = False) -> list[RowReads]:
+    """Read some rows with these options of a DataLoader. Raises DataError."""
+    reader = _RowReader(dataset, takes_lists=takes_lists)
+    try:
+        with global_seed(0):
+            return list(DataLoader(reader, None, sampler=fingerprint_rows(len(dataset)), collate_fn=_same, **options))
+    except Exception as error:
+        kind = DataUnreachableError if may_be_outage(error) else DataError
+        raise kind(
+            f"Atoll cannot read rows of {type(dataset).__name__} to compare them with the run's "
+            f"({public_error(error)}); check the data. {WAIVER}"
+        ) from error
+
+
+def _same(reads: RowReads) -> RowReads:
+    return reads
+
+
+def _rows_fingerprint(reads: list[RowReads]) -> Fingerprint:
+    columns = _comparable_columns(reads)
+    return _fingerprint(columns | _magnitudes(columns))
+
+
+def _comparable_columns(reads: list[RowReads]) -> dict[str, list[Field]]:
+    """Return the fields that are equal at all sites with this data. Raises ConfigError if those identify no rows."""
+    columns = _columns([read.first for read in reads])
+    same_seed = _columns([read.same_seed for read in reads])
+    other_seed = _columns([read.other_seed for read in reads])
+    repeatable = {name: column for name, column in columns.items() if column == same_seed.get(name)}
+    # Fixed fields come first, because a fingerprint keeps only FIELDS_MAX, and those of stored runs have no others.
+    compared = {name: column for name, column in repeatable.items() if column == other_seed.get(name)}
+    compared |= {name: column for name, column in repeatable.items() if not name.startswith(FLOATS)}
+    if not _identifies_rows(compared):
+        compared |= repeatable
+    unrepeatable = sorted(columns.keys() - repeatable.keys())
+    if unrepeatable and not _identifies_rows(compared):
+        raise ConfigError(
+            f"the field {unrepeatable[0].removeprefix(FLOATS)!a} of a row differs between two reads with the same "
+            "seed, so Atoll cannot compare this data with the run's; let it draw from the generators of torch, NumPy "
+            f"or random. {WAIVER}"
+        )
+    check_has_values([read.first for read in reads])
+    return compared
+
+
+def _identifies_rows(columns: dict[str, list[Field]]) -> bool:
+    return any(len(set(column)) > 1 for column in columns.values())
+
+
+def check_has_values(reads: list[dict[str, Field]]) -> None:
+    """Raise ConfigError if rows or batches are objects of which nothing can be read."""
+    if all(field.checksum == _checksum([]) for read in reads for field in read.values()):
+        raise ConfigError(
+            "Atoll finds no tensors, numbers or texts in this data, so it cannot compare it with the run's; return "
+            f"them in a tuple, a dictionary or public attributes. {WAIVER}"
+        )
 
 
 def _magnitudes(columns: dict[str, list[Field]]) -> dict[str, list[Field]]:
@@ -144,15 +248,6 @@ def _min_hashes(column: list[Field]) -> bytes:
     return bytes(min(field.shingles - common, default=0) % 256 for field in column)
 
 
-def _fields(row: Any) -> dict[str, Field]:
-    """Return the fields of a row.
-
-    This also changes torch's seed. Augmentations that derive from that seed then differ between two reads.
-    """
-    torch.default_generator.manual_seed(random.getrandbits(32))
-    return fields_of(row)
-
-
 def _named_fields(row: Any) -> list[tuple[Any, Any]]:
     """Return the parts of a row. A row without parts is its own only field."""
     return _parts(row) or [(0, row)]
@@ -169,6 +264,15 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
         return sorted(mapping.items(), key=lambda part: str(part[0]))
     names = getattr(value, "__slots__", ()) or getattr(value, "__dict__", ())
     return [(name, getattr(value, name, None)) for name in sorted(names) if not name.startswith("_")]
+
+
+def leaves_of(value: Any, depth: int = DEPTH_MAX) -> Iterator[Any]:
+    """Yield the arrays, numbers and texts in containers and objects, and the objects that have no readable parts."""
+    parts = _parts(value) if depth and not isinstance(value, str | bytes | int | float) else []
+    if not parts and not (depth and isinstance(value, list | tuple | Mapping)):
+        yield value
+    for _, part in parts:
+        yield from leaves_of(part, depth - 1)
 
 
 def _field(name: Any, value: Any) -> tuple[str, Field]:

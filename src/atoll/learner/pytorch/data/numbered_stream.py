@@ -55,13 +55,13 @@ def first_window(stream: RepeatedStream) -> Window:
 
 
 def check_ranks_differ(window: Window, leases: Leases) -> None:
-    """Raise ConfigError if a stream does not divide itself among the ranks."""
+    """Raise ConfigError if a stream or a list does not divide itself among the ranks."""
     columns = varying_columns(window)
     checksum = zlib.crc32(repr(columns).encode())
     is_like_first_rank = leases.agree(checksum) == checksum
     if leases.setup.rank > 0 and columns and is_like_first_rank:
         raise ConfigError(
-            f"rank {leases.setup.rank} gets the same batches from its stream as rank 0; let the stream yield "
+            f"rank {leases.setup.rank} gets the same batches from its loader as rank 0; let the loader yield "
             f"islice(samples, rank, None, ranks); {BY_ROWS}; if the loop divides each batch, pass verify=False"
         )
 
@@ -97,7 +97,6 @@ class NumberedStream:
         self._leases = leases
         layout = _layout_of(stream.loader, leases.setup.ranks)
         self._dataset = DataSet(ROWS_MAX, window_fingerprint(window), is_strict=verify, layout=layout)
-        self._feed: RowFeed | None = None
         self._next_number = 0
         self._windows: dict[int, Window] = {}
         """The unfinished windows, by the number of their first batch."""
@@ -110,15 +109,9 @@ class NumberedStream:
         """Batches in a pass; 0 while that is unknown."""
         return self._stream.length
 
-    @property
-    def is_open(self) -> bool:
-        """Whether this is the data set that the learner leases now."""
-        return self._feed is not None and self._feed.is_open
-
     def _leased_batches(self) -> Iterator[Any]:
         while True:
             feed = self._leases.open_rows(self._dataset, is_uneven=True, first_row=self._next_number)
-            self._feed = feed
             for position in feed.positions():
                 feed.report_drawn()
                 number = position if feed.is_leased else self._next_number

@@ -2,6 +2,7 @@
 
     data with random access    a plain sampler    they lease rows of one shuffled order (data/sampler.py)
                                any other          they lease batches of the script's own sampler (replay.py)
+    a list of batches                             they lease its indices
     a stream                   of known files     they lease the files (data/file_stream.py)
                                any other          they lease batch numbers (numbered_stream.py)
                                by="rows"          they lease blocks of its rows like files (row_source.py)
@@ -9,20 +10,20 @@
 
 Only types and arguments decide that. No sample can show what an iterator does later.
 
-Three kinds of loaders are not divided: those with private data, generators, and one that is read within the loop over
-another. A learner reads them by itself, with its own seed.
+Private data is not divided. Any other loader that cannot be divided needs by="seed", and a learner then reads it by
+itself, with its own seed.
 """
 
-from collections.abc import Callable, Generator
-from typing import Any
-from weakref import WeakValueDictionary
+import contextlib
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, NamedTuple
 
+from atoll.errors import ConfigError
 from atoll.learner.data.division import Division
 from atoll.learner.data.leases import Leases
-from atoll.learner.notes import note
 from atoll.learner.pytorch.data.samplers import is_stream, rows_of
 from atoll.learner.pytorch.data.strategies import (
-    UNDIVIDED,
+    BY_OWN_SEED,
     CountedBatch,
     LoopRequest,
     OwnOrder,
@@ -30,6 +31,13 @@ from atoll.learner.pytorch.data.strategies import (
     SharedDataset,
     Streams,
 )
+
+
+class _Main(NamedTuple):
+    """A loop over the training loader."""
+
+    request: LoopRequest
+    source: Generator[CountedBatch]
 
 
 class DataOrder:
@@ -52,8 +60,10 @@ class DataOrder:
         self._streams = Streams(leases, seeds, epochs)
         self._leased_rows = SharedDataset(leases, self._streams)
         self._own_order = OwnOrder(leases, seeds)
-        self._loops: WeakValueDictionary[int, Generator[Any]] = WeakValueDictionary()
-        """The newest loop over each loader, by the loader's id."""
+        self._main: _Main | None = None
+        """The open loop whose loader is divided and counted."""
+        self.newest_pass_length = 0
+        """Length of the loader that has yielded the newest batch; 0 while that is unknown."""
         self._open_loops = 0
         self._by_epoch = False
         self._uncounted = 0
@@ -74,54 +84,77 @@ class DataOrder:
         accumulation: int = 1,
         by: Division | None = None,
     ) -> Generator[Any]:
-        """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
+        """Yield batches without end. Of several loaders at the same time, only one is divided and counted.
 
-        A new loop over the same loader closes the older loop, which the script may have opened only to look at one
-        batch.
+        A new loop takes that place, because the script may have switched to it, or may have opened the older loop only
+        to look at one batch. With `by="seed"` or private data, it runs beside the older loop instead.
+
+        Raises:
+            ConfigError: The loader cannot be divided, and `by` does not allow that.
         """
-        request = LoopRequest(loader, shared, by_epoch, verify, accumulation, by)
-        older = self._loops.pop(id(loader), None)
-        if older is not None:
-            older.close()
-        loop = self._loop(request)
-        self._loops[id(loader)] = loop
-        yield from loop
-        was_replaced = self._loops.get(id(loader)) is not loop
-        # A newer loop has closed this loop, but the script still reads from it, so it is opened again.
-        if was_replaced:
-            yield from self._loop(request)
+        request = LoopRequest(loader, shared, by_epoch, verify and self._leases.setup.verifies, accumulation, by)
+        self._by_epoch = by_epoch
+        self._open_loops += 1
+        try:
+            if self._main is None or self._main.request.loader is loader or _must_be_divided(request):
+                was_replaced = yield from self._main_loop(request)
+                while was_replaced and self._main is None:  # The script has returned to this loader.
+                    was_replaced = yield from self._main_loop(request)
+                if not was_replaced:
+                    return
+            yield from self._side_loop(request)
+        finally:
+            self._open_loops -= 1
 
     def close_files(self) -> None:
         """Give the files of the leased stream back, and end its workers."""
         self._streams.close_files()
 
-    def _loop(self, request: LoopRequest) -> Generator[Any]:
-        self._by_epoch = request.by_epoch
-        is_outermost = self._open_loops == 0
-        source = self._choose_strategy(request, is_outermost=is_outermost)
-        self._open_loops += 1
+    def _main_loop(self, request: LoopRequest) -> Generator[Any, None, bool]:
+        """Yield and count batches, until the loader ends or a newer loop replaces this one. Return whether one has."""
+        if self._main is not None:
+            self._main.source.close()
+            self._main = None
+        main = _Main(request, self._choose_strategy(request, last_length=self.batches_per_pass))
+        self._main = main
         try:
-            for counted in source:
-                if is_outermost:
-                    self._count(counted)
+            for counted in main.source:
+                self._count(counted)
+                self.newest_pass_length = counted.pass_length
                 yield counted.batch
+            return self._main is not main
         finally:
-            self._open_loops -= 1
-            source.close()
+            main.source.close()
+            if self._main is main:
+                self._main = None
 
-    def _choose_strategy(self, request: LoopRequest, *, is_outermost: bool) -> Generator[CountedBatch]:
-        may_share = request.shared and not self._leased_rows.is_active
-        if is_stream(request.loader):
-            return self._streams.batches(
-                request, may_share=may_share, is_outermost=is_outermost, last_length=self.batches_per_pass
+    def _side_loop(self, request: LoopRequest) -> Generator[Any]:
+        """Yield the batches of a loader that is read beside the main one."""
+        assert self._main is not None
+        if _must_be_divided(request) and request.loader is not self._main.request.loader:
+            raise ConfigError(
+                "the script reads two loaders from learner.batches at the same time, but Atoll can divide only one; "
+                f"close the loop that is done. For the smaller loader, {BY_OWN_SEED}"
             )
-        # If the script trains on a stream of leased files, a loader within or between its epochs is a validation.
-        is_validation = self._streams.has_leased_files and (request.by_epoch or not is_outermost)
-        if may_share and rows_of(request.loader) and not is_validation:
+        with contextlib.closing(self._choose_strategy(request._replace(shared=False), last_length=0)) as source:
+            for counted in source:
+                self.newest_pass_length = counted.pass_length
+                yield counted.batch
+
+    def _choose_strategy(self, request: LoopRequest, *, last_length: int) -> Generator[CountedBatch]:
+        loader = request.loader
+        if is_stream(loader):
+            return self._streams.batches(request, last_length=last_length)
+        if request.shared and rows_of(loader):
             return self._leased_rows.batches(request)
-        if may_share and self._epochs() and not self.batch_count:
-            note(UNDIVIDED)
-        return self._own_order.batches(request)
+        if not _must_be_divided(request):
+            return self._own_order.batches(request)
+        if isinstance(loader, Sequence):
+            return self._leased_rows.listed_batches(request)
+        raise ConfigError(
+            f"Atoll cannot divide this {type(loader).__name__}, because its data set has no rows or no len; give it "
+            f"both, or, {BY_OWN_SEED}"
+        )
 
     def _count(self, counted: CountedBatch) -> None:
         """Add a batch to the learner's passes. While the loader's length is unknown, batches are saved up for later."""
@@ -133,3 +166,7 @@ class DataOrder:
             passes = self._uncounted / counted.pass_length
             self._uncounted = 0
         self._leases.report_batch(passes, counted.draw, is_uneven=counted.is_uneven)
+
+
+def _must_be_divided(request: LoopRequest) -> bool:
+    return request.shared and request.by != "seed"

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from atoll.learner.data.leases import Leases
+from atoll.learner.random_seeds import mixed_seed
 
 SEED_STEP = 1_000_003
 """Distance between the seeds of two ranks. It is far above any number of passes."""
@@ -30,6 +31,14 @@ def rank_seeds_of(leases: Leases) -> RankSeeds:
     checksums = [zlib.crc32(repr(state).encode()) for state in states]
     own_seed = SEED_STEP * leases.setup.rank % 2**31
     return RankSeeds(*(0 if leases.agree(checksum) == checksum else own_seed for checksum in checksums))
+
+
+def reseed_torch(data_seed: int) -> None:
+    """Give PyTorch's generators for the CPU and for this rank's device their next seeds (random_seeds.py)."""
+    torch.default_generator.manual_seed(mixed_seed(data_seed, torch.get_rng_state().numpy().tobytes()))
+    device = torch.get_device_module()
+    if hasattr(device, "get_rng_state") and hasattr(device, "is_initialized") and device.is_initialized():
+        device.manual_seed(mixed_seed(data_seed, device.get_rng_state().numpy().tobytes()))
 
 
 class OwnGenerators:

@@ -1,21 +1,22 @@
 """Leases the rows of a stream whose script has declared that indexing gives its samples. Its iterator is not used."""
 
 import bisect
+import itertools
 import math
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
 from atoll.errors import ConfigError
 from atoll.learner.data.division import Division
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.data.sources import IndexedSource, SourceMix
 from atoll.learner.data.streams import batch_count
-from atoll.learner.pytorch.data.fingerprint import sample_checksum, worker_options
+from atoll.learner.pytorch.data.fingerprint import rows_checksum, sample_checksum, worker_options
 from atoll.learner.pytorch.data.replay import global_seed
 
 BLOCK_ROWS = 2**16
@@ -24,23 +25,39 @@ BLOCKS_MIN = 64
 BLOCKS_MAX = 2**15
 OPEN_BLOCKS = 8
 OUT_OF_RANGE = (LookupError, ValueError, AssertionError, StopIteration)
+PROBED_ROWS = 8
+
+
+class _Description(NamedTuple):
+    """What identifies a data set."""
+
+    rows: int
+    checksum: int = 0
+    """Part of the names of its blocks."""
+    probe: int | None = None
+    """A checksum that also covers floats and random fields; None if the data is not compared."""
 
 
 class RowBlocks(IndexedSource):
-    """Presents ranges of a data set's rows as files. `checksum` identifies its content."""
+    """Presents ranges of a data set's rows as files."""
 
     shuffles = True
     width = OPEN_BLOCKS
 
-    def __init__(self, dataset: Any, rows: int, checksum: int, weight: float) -> None:
+    def __init__(self, dataset: Any, description: _Description, weight: float) -> None:
+        rows = description.rows
+        self._probe = description.probe
         self.weight = weight
         self._dataset = dataset
         self._rows = rows
         blocks = min(max(BLOCKS_MIN, math.ceil(rows / BLOCK_ROWS)), BLOCKS_MAX, rows)
-        self.labels = [f"block {index} of {rows} rows ({checksum:08x})" for index in range(blocks)]
+        self.labels = [f"block {index} of {rows} rows ({description.checksum:08x})" for index in range(blocks)]
 
     def _start(self, file: int) -> int:
         return file * self._rows // len(self.labels)
+
+    def checksum(self, file: int) -> int | None:
+        return self._probe
 
     def length(self, file: int) -> int:
         return self._start(file + 1) - self._start(file)
@@ -52,15 +69,15 @@ class RowBlocks(IndexedSource):
         return (self._dataset[row] for row in rows.tolist())
 
 
-def row_mix(chain: list[Any], by: Division, ranks: int) -> SourceMix:
+def row_mix(chain: list[Any], by: Division, ranks: int, *, verify: bool) -> SourceMix:
     """Return the rows of the data set at the end of a loader's chain, or those of the mix that `by` declares.
 
     Raises:
-        ConfigError: A data set cannot be indexed, or its number of rows is unknown.
+        ConfigError: A data set cannot be indexed, or compared, or its number of rows is unknown.
     """
     loader = next((part for part in reversed(chain) if isinstance(part, DataLoader)), None)
     is_mix = isinstance(by, Mapping)
-    declared = by if isinstance(by, Mapping) else {_Whole(chain[-1], ranks): 1.0}
+    declared = by if isinstance(by, Mapping) else _weighted_parts(chain[-1], ranks)
     weights = {dataset: float(weight) for dataset, weight in declared.items() if weight}
     if is_mix and loader is None:
         raise ConfigError(f"a mix needs a DataLoader to batch its rows, but the loader is a {type(chain[0]).__name__}")
@@ -71,15 +88,27 @@ def row_mix(chain: list[Any], by: Division, ranks: int) -> SourceMix:
                 "name the data sets that it draws from: by={dataset: weight, ...}"
             )
     with global_seed(0):
-        sizes = list(DataLoader(_Sizes(list(weights)), None, **worker_options(loader)))
-    if not all(rows for rows, _ in sizes):
+        descriptions = list(DataLoader(_Descriptions(list(weights), verify=verify), None, **worker_options(loader)))
+    if not all(description.rows for description in descriptions):
         raise ConfigError(
             f"the len of {type(chain[-1]).__name__} is {len(chain[-1]):,}, but that index raises no IndexError; "
             "state its rows: by={torch.utils.data.Subset(dataset, range(ROWS)): 1}"
         )
     total = sum(weights.values())
-    parts = zip(weights, sizes, strict=True)
-    return SourceMix([RowBlocks(part, rows, checksum, weights[part] / total) for part, (rows, checksum) in parts])
+    parts = zip(weights, descriptions, strict=True)
+    return SourceMix([RowBlocks(part, description, weights[part] / total) for part, description in parts])
+
+
+def _weighted_parts(dataset: Any, ranks: int) -> dict[Any, float]:
+    """Return each stream of Mosaic's `StreamingDataset` with its proportion, or else the whole data set.
+
+    Mosaic applies the proportions only in `__iter__`. Indexing gives the rows of one stream after another.
+    """
+    streams = getattr(dataset, "streams", ()) if hasattr(dataset, "samples_per_stream") else ()
+    if len(streams) < 2 or all(stream.repeat == 1 for stream in streams):
+        return {_Whole(dataset, ranks): 1.0}
+    bounds = itertools.pairwise([0, *itertools.accumulate(map(int, dataset.samples_per_stream))])
+    return {Subset(dataset, range(*rows)): stream.proportion for rows, stream in zip(bounds, streams, strict=True)}
 
 
 class _Whole:
@@ -102,16 +131,26 @@ class _Whole:
         return 0
 
 
-class _Sizes(IterableDataset):  # type: ignore[misc]
-    """Yields the rows and the checksum of each data set. It is a data set, because some may be read only in workers."""
+class _Descriptions(IterableDataset):  # type: ignore[misc]
+    """Yields the description of each data set. It is a data set, because some may be read only in workers."""
 
-    def __init__(self, datasets: list[Any]) -> None:
+    def __init__(self, datasets: list[Any], *, verify: bool) -> None:
         self._datasets = datasets
+        self._verify = verify
 
-    def __iter__(self) -> Iterator[tuple[int, int]]:
-        for dataset in self._datasets:
-            rows = len(dataset)
-            yield rows, _content_checksum(dataset, rows) if rows else 0
+    def __iter__(self) -> Iterator[_Description]:
+        return map(self._describe, self._datasets)
+
+    def _describe(self, dataset: Any) -> _Description:
+        rows = len(dataset)
+        if not rows:
+            return _Description(rows)
+        checksum = _content_checksum(dataset, rows)
+        if not self._verify:
+            return _Description(rows, checksum)
+        # Both ends are read anyway, so these rows need no further download.
+        half = PROBED_ROWS // 2
+        return _Description(rows, checksum, rows_checksum(dataset, [row % rows for row in range(-half, half)]))
 
 
 def _lacks_row(dataset: Any, row: int) -> bool:

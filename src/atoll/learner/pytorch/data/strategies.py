@@ -1,4 +1,4 @@
-"""The three ways to draw a loader's batches: `SharedDataset`, `Streams` and `OwnOrder`. order.py chooses among them."""
+"""The ways to draw a loader's batches. order.py chooses among them."""
 
 import itertools
 import math
@@ -9,27 +9,32 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from torch.utils.data import DataLoader
+
 from atoll.errors import ConfigError
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.division import Division
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
-from atoll.learner.notes import inform, note
-from atoll.learner.pytorch.data.fingerprint import data_fingerprint
-from atoll.learner.pytorch.data.numbered_stream import NumberedStream, check_ranks_differ, first_window, peek
+from atoll.learner.notes import inform
+from atoll.learner.pytorch.data.fingerprint import check_has_values, data_fingerprint, fields_of
+from atoll.learner.pytorch.data.numbered_stream import (
+    WINDOW_BATCHES,
+    NumberedStream,
+    check_ranks_differ,
+    first_window,
+    peek,
+)
 from atoll.learner.pytorch.data.own_generators import OwnGenerators, rank_seeds_of
 from atoll.learner.pytorch.data.replay import Replay, rotated
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
 from atoll.learner.pytorch.data.stream_files import chain_of, files_of, forget_position
 from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
-from atoll.protocol.data_messages import DataSet
+from atoll.protocol.data_messages import DataSet, Fingerprint
 from atoll.protocol.messages import Draw
 
-UNDIVIDED = (
-    "Atoll cannot divide this loader, so each learner draws from it independently: an epoch covers about 75% of the "
-    "data with two learners, and 63% with many. Use a DataLoader over a map-style data set"
-)
+BY_OWN_SEED = 'to let each site draw from all of it, so that some samples repeat, pass by="seed", or --divide-by seed'
 EPOCH_SEEDS = 2**24
 """Limit on the seeds for `set_epoch`. It is small, because a stream usually adds the argument to its own seed."""
 STREAMS_MAX = 4
@@ -86,21 +91,13 @@ class Streams:
         self._recent: deque[Stream] = deque(maxlen=STREAMS_MAX)
         self._leased: LeasedStream | None = None
 
-    @property
-    def has_leased_files(self) -> bool:
-        """Whether the learners divide the files of one of the streams."""
-        return self._leased is not None
-
-    def batches(
-        self, request: LoopRequest, *, may_share: bool, is_outermost: bool, last_length: int
-    ) -> Generator[CountedBatch]:
+    def batches(self, request: LoopRequest, *, last_length: int) -> Generator[CountedBatch]:
         """Return the batches of a stream. `last_length` is the length of the previous training loader, or 0."""
         stream = self._find(request.loader)
         if stream is None:
-            stream = self._open(request, is_shared=may_share and is_outermost)
+            stream = self._open(request)
             self._recent.append(stream)
-            is_iterator = isinstance(request.loader, Iterator)
-            if is_iterator and is_outermost and isinstance(stream, RepeatedStream) and not stream.length:
+            if isinstance(request.loader, Iterator) and isinstance(stream, RepeatedStream) and not stream.length:
                 stream.length = last_length  # The script creates a new iterator over the same data for each epoch.
         if isinstance(stream, LeasedStream):
             return (CountedBatch(batch, stream.length, weight=0) for batch in stream.batches)
@@ -118,23 +115,21 @@ class Streams:
     def _find(self, loader: Any) -> Stream | None:
         return next((stream for stream in self._recent if _identity(stream.loader) == _identity(loader)), None)
 
-    def _open(self, request: LoopRequest, *, is_shared: bool) -> Stream:
+    def _open(self, request: LoopRequest) -> Stream:
         """Open a stream over leased files if possible, or else over leased batch numbers, or else all of the loader."""
-        leased = self._lease_files(request) if is_shared else None
+        leased = self._lease_files(request) if request.shared else None
         if leased is not None:
             return leased
         loader = request.loader
         dataset = chain_of(loader)[-1]
-        # A stream between the epochs over files or rows is a validation.
-        has_numbered = any(isinstance(stream, NumberedStream) and stream.is_open for stream in self._recent)
-        is_validation = request.by_epoch and self._leases.reading.is_divided and not has_numbered
-        # A generator may hold a site's own seed, or a loop's state. So it is divided only on request.
-        is_own_generator = isinstance(loader, Iterator) and request.by is None
         if web_shuffles(dataset):  # Batch numbers mean nothing in a random order.
+            if request.shared and request.by != "seed":
+                raise ConfigError(
+                    "Atoll cannot divide this shuffled WebDataset; remove resampled=True and any with_epoch, repeat or "
+                    f"slice, or, {BY_OWN_SEED}"
+                )
             reorder_web(dataset, self._seeds.draw())
-            if is_shared and request.by != "seed":
-                note(UNDIVIDED)
-        elif is_shared and not is_validation and not is_own_generator:
+        elif request.shared:
             return self._open_unknown(request)
         return RepeatedStream(loader, self._seeds.draw() % EPOCH_SEEDS, by_epoch=request.by_epoch)
 
@@ -153,6 +148,11 @@ class Streams:
             if leases.reading.has_files or leases.reading.drawn_rows != drawn_rows:
                 stream.generators = None  # The stream calls `atoll.files` or `atoll.Sampler`, which divide it.
                 return stream
+            if isinstance(loader, Iterator) and request.by is None:  # It may hold a site's seed, or a loop's state.
+                raise ConfigError(
+                    f"the loader is a {type(loader).__name__}, which Atoll divides only on request; if it is endless "
+                    f'and the same at all sites, pass by="batches", or --divide-by batches; {BY_OWN_SEED}'
+                )
             window = first_window(stream)
         if request.verify:
             check_ranks_differ(window, leases)
@@ -160,6 +160,8 @@ class Streams:
             self._log_division("seed")
             stream.draw = Draw(batch_count(getattr(loader, "dataset", loader)), seed, stream_ranks=leases.setup.ranks)
             return stream
+        if request.verify:
+            check_has_values(window)
         self._log_division("batches")
         return NumberedStream(stream, window, leases, verify=request.verify)
 
@@ -168,22 +170,21 @@ class Streams:
             inform(f"the sites divide this stream by {unit}")
 
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
-        """Return a stream over leased files; None if the loader has no known files, or is a validation."""
+        """Return a stream over leased files; None if the loader has no known files."""
         leases = self._leases
-        is_between_epochs = request.by_epoch and leases.reading.is_divided
-        try:
-            files = files_of(request.loader, leases.setup, request.by)
-        except ConfigError:
-            if is_between_epochs:
-                return None  # `--divide-by` also reaches a validation, which needs no rows.
-            raise
+        files = files_of(request.loader, leases.setup._replace(verifies=request.verify), request.by)
         if files is None or not can_lease(files):
             return None
         epochs = partial(self._counted_epochs, by_epoch=request.by_epoch)
-        stream = LeasedStream(request.loader, files, batch_count(request.loader), self._seeds.draw(), leases, epochs)
-        has_same_files = self._leased is not None and self._leased.names == stream.names
-        if is_between_epochs and not has_same_files:
-            return None  # Other files between the epochs of a script are a validation.
+        stream = LeasedStream(
+            request.loader,
+            files,
+            batch_count(request.loader),
+            self._seeds.draw(),
+            leases,
+            epochs,
+            verify=request.verify,
+        )
         self.close_files()
         self._leased = stream
         self._log_division(f"{sum(map(len, stream.names)):,} files or ranges of rows")
@@ -199,8 +200,6 @@ class SharedDataset:
     """Reads the rows that the syncer leases from a data set with random access."""
 
     def __init__(self, leases: Leases, streams: Streams) -> None:
-        self.is_active = False
-        """Whether a loop over such rows is open."""
         self._leases = leases
         self._streams = streams
         self._dataset: Any = None
@@ -217,16 +216,31 @@ class SharedDataset:
         dataset = self._describe(request)
         length = batch_count(loader)
         ranks = 1 if counts_own_rank_only(loader) else self._leases.setup.ranks
-        self.is_active = True
-        try:
-            # A pass over leased rows is endless, unless another loop takes over the loader's persistent workers. Then a
-            # new pass begins. `share` returns None for a custom sampler.
-            while (restore := share(loader, self._leases, dataset)) is not None:
-                for batch in _one_pass(loader, restore):
-                    yield CountedBatch(batch, length, weight=ranks)
-            yield from self._replayed_batches(request, dataset, ranks)
-        finally:
-            self.is_active = False
+        # A pass over leased rows is endless, unless another loop takes over the loader's persistent workers. Then a
+        # new pass begins. `share` returns None for a custom sampler.
+        while (restore := share(loader, self._leases, dataset)) is not None:
+            for batch in _one_pass(loader, restore):
+                yield CountedBatch(batch, length, weight=ranks)
+        yield from self._replayed_batches(request, dataset, ranks)
+
+    def listed_batches(self, request: LoopRequest) -> Generator[CountedBatch]:
+        """Yield the leased items of a list of batches, without end. As in a plain loop, each rank has its own list."""
+        batches = request.loader
+        if isinstance(request.by, Mapping):
+            raise ConfigError(
+                f"a mix needs a DataLoader to batch its rows, but the loader is a {type(batches).__name__}"
+            )
+        if not batches:
+            raise no_batches(batches)
+        self._streams.close_files()
+        fingerprint: Fingerprint = ()
+        if request.verify:
+            fingerprint = data_fingerprint(DataLoader(batches))
+            check_ranks_differ([fields_of(batch) for batch in itertools.islice(batches, WINDOW_BATCHES)], self._leases)
+        feed = self._leases.open_rows(DataSet(len(batches), fingerprint, is_strict=request.verify), is_uneven=True)
+        for position in feed.positions(shuffle=self._leases.setup.is_adopted):
+            feed.report_drawn()
+            yield CountedBatch(batches[position % len(batches)], len(batches))
 
     def _describe(self, request: LoopRequest) -> DataSet:
         """Return the properties by which the syncer recognizes the loader's data set."""

@@ -73,7 +73,7 @@ def files_of(loader: Any, setup: ReaderSetup, by: Division | None = None) -> Fil
         return None  # Accelerate has left this rank only some of the files.
     dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1])
     if isinstance(by, Mapping) or (by == "rows" and dataset is None):
-        dataset = row_mix(chain, by, setup.ranks)
+        dataset = row_mix(chain, by, setup.ranks, verify=setup.verifies)
     if dataset is None:
         return None
     chain = [plain_loader(part) for part in chain]

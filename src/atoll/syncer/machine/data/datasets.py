@@ -3,6 +3,7 @@
 from atoll.common.limits import COUNT_MAX
 from atoll.policy.fingerprint_rows import fingerprint_rows
 from atoll.protocol.data_messages import (
+    FIELDS_MAX,
     GROWTHS_MAX,
     ONLY_BLOCK,
     ROWS_MAX,
@@ -31,7 +32,18 @@ def dataset_difference(ours: DataSet, theirs: CatalogEntry) -> str | None:
     """Describe how two data sets differ, if they do."""
     if ours.rows != theirs.rows:
         return f"{ours.rows:,} rows instead of {theirs.rows:,}"
+    our_fields = dict(ours.fingerprint)
+    their_fields = dict(theirs.fingerprint)
+    if our_fields and their_fields and our_fields.keys().isdisjoint(their_fields):
+        return f"its rows have the field {min(our_fields)!a} instead of {min(their_fields)!a}"
     return fingerprint_difference(ours.fingerprint, theirs.fingerprint)
+
+
+def with_new_fields(known: CatalogEntry, dataset: DataSet) -> CatalogEntry:
+    """Return the entry of an equal data set, with the fields that its first learner has not compared."""
+    fields = dict(known.fingerprint)
+    new = [(name, hashes) for name, hashes in dataset.fingerprint if name not in fields]
+    return known._replace(fingerprint=(*known.fingerprint, *new)[:FIELDS_MAX])
 
 
 def begin_dataset(ledger: DataLedger, number: int, dataset: DataSet) -> tuple[CatalogEntry, StoredPosition]:

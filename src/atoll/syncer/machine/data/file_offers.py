@@ -54,12 +54,32 @@ def may_postpone(count: int, files: int) -> bool:
     return count <= min(POSTPONED_SHARE_MAX * files, POSTPONED_FILES_MAX)
 
 
-def _mask_of(bits: Iterable[int], width: int) -> int:
+def mask_of(bits: Iterable[int], width: int) -> int:
     """Return an integer with these bits set. It goes through binary digits, because adding large integers is slow."""
     digits = bytearray(b"0" * width)
     for bit in bits:
         digits[width - 1 - bit] = ord("1")
     return int(digits, 2)
+
+
+def match_scores(ledger: DataLedger, source: Source) -> dict[int, float]:
+    """Return the known sources that may be the same as `source`.
+
+    The result maps the number of each such source to the share of files that it has in common with `source`.
+    """
+    names = set(names_in(source.names))
+    scores = {}
+    for number, entry in ledger.catalog.items():
+        bits = ledger.bits(number)
+        probes = dict(entry.probes)
+        probes_equal = [probes[name] == checksum for name, checksum in source.probes if name in probes]
+        share = len(bits.keys() & names) / max(len(names), len(bits))
+        # A probe is a checksum of a file's first sample. If both sources have probed the same files, one equal
+        # probe makes a match. Otherwise at least half of the file names must be equal.
+        is_match = any(probes_equal) if probes_equal else share >= 1 / 2
+        if is_match and not entry.rows:
+            scores[number] = share
+    return scores
 
 
 class OwnFiles:
@@ -80,7 +100,7 @@ class OwnFiles:
         self.number = number
         self.names = names_in(source.names)
         self.bits = {name: bits[name] for name in self.names}
-        self.mask = _mask_of(self.bits.values(), len(bits))
+        self.mask = mask_of(self.bits.values(), len(bits))
         """The set of files that the learner has."""
         self._queue: list[int] = []
         """Names of the files to lease in epoch `_queue_epoch`. The next file is at the end."""

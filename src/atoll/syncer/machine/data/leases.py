@@ -16,12 +16,13 @@ from atoll.protocol.data_messages import (
     Piece,
     names_in,
 )
-from atoll.storage.tape.records import LeaseLine, ReadLine
+from atoll.protocol.sites import site_of_name
+from atoll.storage.tape.records import LeaseLine, ReadLine, RefusalLine
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data.file_offers import LeasePlanner, OwnFiles
 from atoll.syncer.machine.data.file_watch import FileWatch
-from atoll.syncer.machine.data.listings import Listing, Listings
+from atoll.syncer.machine.data.listings import DataRefusal, Listing, Listings
 from atoll.syncer.machine.data.row_offers import RowPlanner, select_reclaimable_pieces
 from atoll.syncer.machine.data.sources import Sources
 from atoll.syncer.machine.data.stream_windows import StreamWindows
@@ -59,12 +60,10 @@ class DataLeases:
         if refusal is None:
             refusal = self._windows.compare(member, message.windows)
         if refusal is not None:
-            ctx.notice(refusal)
-            ctx.send(member.stream, DataGranted(message.number, fault=refusal))
+            self._refuse(member, message, refusal)
             return None
         if message.unreadable is not None:
-            for own in self._listings.of(member).sources.values():
-                own.set_unreadable(message.unreadable)
+            self._sources.set_unreadable(member, message.unreadable)
         if held and message.number == number:  # A repeated request gets the same leases again.
             self._answer(member, message, held.granted)
         elif any(want.key not in self._listings.of(member).sources for want in message.wants):
@@ -72,6 +71,14 @@ class DataLeases:
         else:
             self._grant(member, message)
         return None
+
+    def _refuse(self, member: Member, message: DataRequest, refusal: DataRefusal) -> None:
+        ctx = self._ctx
+        name = member.session.name
+        ctx.notice(refusal.text)
+        if refusal.awaits_owner:
+            ctx.write(RefusalLine(ctx.now_ns, site_of_name(name), name, refusal.text, has_other_data=True))
+        ctx.send(member.stream, DataGranted(message.number, fault=refusal.text, awaits_owner=refusal.awaits_owner))
 
     def _grant(self, member: Member, message: DataRequest) -> None:
         """Choose a learner's new leases, and send them once they are on the tape."""

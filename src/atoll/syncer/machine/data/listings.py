@@ -1,11 +1,20 @@
 """The sources that each session has listed. A restarted syncer asks for them again."""
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from atoll.protocol.data_messages import DataSet
 from atoll.protocol.messages import SessionId
 from atoll.syncer.machine.data.file_offers import OwnFiles
 from atoll.syncer.machine.learners.members import Member, Roster
+
+
+class DataRefusal(NamedTuple):
+    """Why a learner gets no lease."""
+
+    text: str
+    awaits_owner: bool = False
+    """Whether the owner may yet make its data the run's."""
 
 
 @dataclass(slots=True)
@@ -18,8 +27,8 @@ class Listing:
     """Numbers of all sources that it has listed to this syncer."""
     unleased_samples: int = 0
     """Samples that it had read without a lease at its newest request."""
-    refusal: str | None = None
-    """Why it must stop, if its stream has turned out to differ from an older session's."""
+    refusal: DataRefusal | None = None
+    """Why it must stop at its next request, because of what another session has reported."""
 
     @property
     def dataset(self) -> DataSet | None:

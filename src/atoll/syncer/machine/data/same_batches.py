@@ -1,6 +1,6 @@
 """Recognizes a session that begins with the same batches as an earlier one, and so would only repeat its work."""
 
-from atoll.protocol.messages import WASTED, Advice, Report, SessionId
+from atoll.protocol.messages import HIDDEN_BATCHES, WASTED, Advice, Report, SessionId
 from atoll.protocol.reasons import OWN_BATCHES
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
@@ -32,18 +32,25 @@ class SameBatches:
             self._originals[checksum] = member.session
         elif original.present:
             return session.name
-        self._warn(member, session.name)
+        self._warn(member, session.name, checksum)
         return None
 
-    def _warn(self, member: Member, original: str) -> None:
+    def _warn(self, member: Member, original: str, checksum: int) -> None:
         if member.warnings.batches_warned:
             return
         member.warnings.batches_warned = True
         name = member.session.name
-        text = describe_same_batches(name, "before its restart" if original == name else f"learner {original}")
-        self._ctx.notice(text, WASTED, (name, original))
+        text = describe_same_batches(
+            name, "before its restart" if original == name else f"learner {original}", checksum
+        )
+        self._ctx.notice(text, "" if checksum == HIDDEN_BATCHES else WASTED, (name, original))
         self._ctx.send(member.stream, Advice(text))
 
 
-def describe_same_batches(name: str, other: str) -> str:
+def describe_same_batches(name: str, other: str, checksum: int) -> str:
+    if checksum == HIDDEN_BATCHES:
+        return (
+            f"learner {name} may train on the same batches as {other}: Atoll cannot see its model's inputs, and the "
+            f"script draws from no global generator; {OWN_BATCHES}. If the sites' batches differ, pass --no-verify-data"
+        )
     return f"learner {name} trains on the same batches as {other}, which wastes its work; {OWN_BATCHES}"

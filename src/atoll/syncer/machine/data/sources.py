@@ -6,9 +6,11 @@ from atoll.protocol.data_messages import (
     FILES_MAX,
     NAME_BYTES,
     SOURCES_MAX,
+    WAIVER,
     DataRequest,
     DataSet,
     Source,
+    UnreadableFile,
     joined_names,
     names_in,
 )
@@ -16,20 +18,17 @@ from atoll.protocol.messages import WASTED
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.storage.tape.records import SourceLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.data.datasets import begin_dataset, dataset_difference, describe_change, find_dataset
-from atoll.syncer.machine.data.file_offers import OwnFiles
-from atoll.syncer.machine.data.listings import Listings
-from atoll.syncer.machine.data.streams import ON_PURPOSE, find_stream, is_unchecked, stream_mismatch
+from atoll.syncer.machine.data.datasets import begin_dataset, describe_change, find_dataset, with_new_fields
+from atoll.syncer.machine.data.file_offers import OwnFiles, match_scores
+from atoll.syncer.machine.data.listings import DataRefusal, Listings
+from atoll.syncer.machine.data.planned_data import PlannedData
+from atoll.syncer.machine.data.streams import find_stream, is_unchecked, later_stream_mismatch
 from atoll.syncer.machine.learners.members import Member, Roster
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
 """Limits on the catalog, which each tape file repeats. To stay within them, unused sources are forgotten."""
 WEIGHT_DECIMALS = 3
-SAME_DATA = (
-    "give all learners the same files, tokenizer and num_proc, with a fixed seed for anything random, or start a new "
-    "run with --private-data (or shared=False) on all of them. To change the run's data, restart its sites"
-)
 
 
 class Sources:
@@ -39,21 +38,61 @@ class Sources:
         self._ctx = ctx
         self._roster = roster
         self._listings = listings
+        self._planned = PlannedData(ctx)
         self._reported: set[tuple[int, int]] = set()
         """Lists of files that were seen before and need no notice, as (source number, sum of the names' hashes)."""
 
-    def register(self, member: Member, message: DataRequest) -> str | None:
-        """Find or add each of a learner's sources. Return the reason if the learner must be refused."""
+    def register(self, member: Member, message: DataRequest) -> DataRefusal | None:
+        """Find or add each of a learner's sources, and add them to the plan. Return any reason to refuse them."""
         is_first_request = message.number == 1 and member.session not in self._ctx.data.held
-        refusal = self._check_stream(member, message.sources)
-        if refusal is None and is_first_request and not message.is_private:
-            refusal = self._check_founder(member, message.sources) or self._check_addition(member, message.sources)
+        sets_plan = not message.is_private and self._planned.may_set(member)
+        refusal = None if sets_plan or message.is_private else self._check(member, message.sources)
+        if refusal is None:
+            refusal = self._list(member, message.sources, is_first_request=is_first_request)
         if refusal is not None:
             return refusal
+        if not message.is_private:
+            self._planned.accept(self._listings.of(member).sources.values(), replaces_plan=sets_plan)
+        if sets_plan:
+            self._refuse_replaced_data(member)
+        if is_first_request:
+            self._report_other_order(member)
+        return None
+
+    def set_unreadable(self, member: Member, files: tuple[UnreadableFile, ...]) -> None:
+        """Record all files that a learner cannot read."""
+        for own in self._listings.of(member).sources.values():
+            own.set_unreadable(files)
+            if own.source.dataset is None:
+                self._planned.record_unreadable(own)
+
+    def _check(self, member: Member, sources: Sequence[Source]) -> DataRefusal | None:
+        """Return a refusal if a script's first data is not the plan's, or a later stream is batched differently."""
+        name = member.session.name
+        refusal = self._planned.refusal(name, [source for source in sources if source.must_be_planned])
+        if refusal is not None:
+            return DataRefusal(refusal, awaits_owner=True)
+        dataset = next((source.dataset for source in sources if source.dataset is not None), None)
+        if dataset is None or dataset.layout is None or not dataset.is_strict:
+            return None
+        mismatch = later_stream_mismatch(self._ctx.data, name, dataset, self._listings.of(member).numbers)
+        return None if mismatch is None else DataRefusal(f"{mismatch}. {WAIVER}")
+
+    def _refuse_replaced_data(self, setter: Member) -> None:
+        """Stop the learners that have begun with the last plan's data, before `setter` has replaced it."""
+        for other in self._roster:
+            listing = self._listings.of(other)
+            first_data = [own.source for own in listing.sources.values() if own.source.must_be_planned]
+            refusal = None if other is setter else self._planned.refusal(other.session.name, first_data)
+            if refusal is not None:
+                listing.refusal = DataRefusal(refusal, awaits_owner=True)
+
+    def _list(self, member: Member, sources: Sequence[Source], *, is_first_request: bool) -> DataRefusal | None:
+        """Make these sources the learner's listing. Return a refusal if the catalog has no room for them."""
         listing = self._listings.of(member)
         listing.sources = {}
         has_data = bool(self._ctx.data.catalog)
-        matches = [(source, self._match_scores(source)) for source in message.sources]
+        matches = [(source, match_scores(self._ctx.data, source)) for source in sources]
         # Sources of one mix may share files, but each needs its own position. So the best matches choose first.
         matches.sort(key=lambda match: max(match[1].values(), default=0), reverse=True)
         for source, scores in matches:
@@ -63,7 +102,7 @@ class Sources:
                 starts_run = member.is_founder and is_first_request
                 number = self._register_dataset(member, source.dataset, should_report=not starts_run)
             if number is None:
-                return (
+                return DataRefusal(
                     f"learner {member.session.name} would take the run over its limit of {CATALOG_FILES_MAX:,} files "
                     f"or {CATALOG_SOURCES_MAX} sources, counted over all sites; give all sites the same data"
                 )
@@ -72,69 +111,12 @@ class Sources:
             bits = self._ctx.data.bits(number)
             listing.sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
             listing.numbers.add(number)
-        if is_first_request:
-            self._report_other_order(member)
         member.data.reads_files = listing.dataset is None
         # Names are hashes, so their count and their sum serve as a checksum of the list of files.
         member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
             for own in listing.sources.values()
         )
-        return None
-
-    def _check_stream(self, member: Member, sources: Sequence[Source]) -> str | None:
-        """Return a refusal if a learner's stream differs from the run's. With `verify=False`, only warn."""
-        dataset = next((source.dataset for source in sources if source.dataset is not None), None)
-        if dataset is None or dataset.layout is None:
-            return None
-        name = member.session.name
-        mismatch = stream_mismatch(self._ctx.data, name, dataset, self._listings.of(member).numbers)
-        if mismatch is None:
-            return None
-        if dataset.is_strict:
-            return f"{mismatch}. {ON_PURPOSE}"
-        self._ctx.notice(f"{mismatch}. It trains on, because its script passes verify=False", WASTED, (name,))
-        return None
-
-    def _check_addition(self, member: Member, sources: Sequence[Source]) -> str | None:
-        """Return a refusal if a learner adds to the fleet, and has none of the run's data.
-
-        The owner changes the data by restarting sites, perhaps under new names. So a learner that takes the place of
-        an earlier one may bring any data.
-        """
-        ledger = self._ctx.data
-        readers = [other for other in self._roster if other.stream is not None and other.session in ledger.held]
-        takes_a_place = len(readers) < ledger.readers_max
-        if not readers or takes_a_place or any(map(self._is_accepted, sources)):
-            return None
-        other = readers[0].session
-        theirs = next((ledger.catalog[piece.source] for piece in ledger.pieces_of(other)), None)
-        return _describe_other_data(member.session.name, sources[0].dataset, other.name, theirs)
-
-    def _is_accepted(self, source: Source) -> bool:
-        """Return whether the run has a source, or must not compare it here."""
-        dataset = source.dataset
-        if dataset is None:
-            return bool(self._match_scores(source))
-        return not dataset.is_strict or dataset.layout is not None or find_dataset(self._ctx.data, dataset) is not None
-
-    def _check_founder(self, member: Member, sources: Sequence[Source]) -> str | None:
-        """Return a refusal if a learner that starts the run lists another number of files than the others.
-
-        At the start, a difference is a mistake. Later, the user may be changing the data site by site.
-        """
-        if not member.is_founder or any(source.dataset is not None for source in sources):
-            return None
-        count = sum(source.files for source in sources)
-        for other in self._roster.present():
-            listing = self._listings.of(other)
-            theirs = sum(len(own.names) for own in listing.sources.values())
-            is_comparable = listing.dataset is None and len(listing.sources) == len(sources)
-            if other is not member and is_comparable and theirs != count:
-                return (
-                    f"learner {member.session.name} streams {count:,} files, but learner {other.session.name} streams "
-                    f"{theirs:,}; {SAME_DATA}"
-                )
         return None
 
     def _report_other_order(self, member: Member) -> None:
@@ -156,7 +138,7 @@ class Sources:
     def _register_dataset(self, member: Member, dataset: DataSet, *, should_report: bool) -> int | None:
         """Return the number of a data set, after adding it to the catalog if it is new; None if it does not fit."""
         ledger = self._ctx.data
-        known = find_dataset(ledger, dataset) if dataset.layout is None else self._find_stream(dataset)
+        known = self._find_dataset(dataset) if dataset.layout is None else self._find_stream(dataset)
         if known is not None:
             return known.number
         number = self._unused_number()
@@ -168,6 +150,13 @@ class Sources:
             self._ctx.notice(f"the data set of learner {member.session.name} {describe_change(source)}")
         self._ctx.write(SourceLine(self._ctx.now_ns, source, position, forgotten))
         return number
+
+    def _find_dataset(self, dataset: DataSet) -> CatalogEntry | None:
+        """Return the known data set with these rows. It gets any fields that were not compared so far."""
+        known = find_dataset(self._ctx.data, dataset)
+        if known is not None and (completed := with_new_fields(known, dataset)) != known:
+            self._ctx.write(SourceLine(self._ctx.now_ns, completed))
+        return known
 
     def _find_stream(self, dataset: DataSet) -> CatalogEntry | None:
         """Return the known stream with these batches. One whose batches were unknown gets their fingerprint."""
@@ -205,30 +194,11 @@ class Sources:
         if len(self._reported) >= CATALOG_FILES_MAX:
             self._reported.clear()
         self._reported.add(key)
-        if new:
+        has_first_probes = source.probes and not (candidates and ledger.catalog[number].probes)
+        if new or has_first_probes:
             entry = CatalogEntry(number, joined_names(new), source.probes)
             ctx.write(SourceLine(ctx.now_ns, entry, forgotten=forgotten), sync=True)
         return number
-
-    def _match_scores(self, source: Source) -> dict[int, float]:
-        """Return the known sources that may be the same as `source`.
-
-        The result maps the number of each such source to the share of files that it has in common with `source`.
-        """
-        ledger = self._ctx.data
-        names = set(names_in(source.names))
-        scores = {}
-        for number, entry in ledger.catalog.items():
-            bits = ledger.bits(number)
-            probes = dict(entry.probes)
-            probes_equal = [probes[name] == checksum for name, checksum in source.probes if name in probes]
-            share = len(bits.keys() & names) / max(len(names), len(bits))
-            # A probe is a checksum of a file's first sample. If both sources have probed the same files, one equal
-            # probe makes a match. Otherwise at least half of the file names must be equal.
-            is_match = any(probes_equal) if probes_equal else share >= 1 / 2
-            if is_match and not entry.rows:
-                scores[number] = share
-        return scores
 
     def _sources_to_forget(self, new_files: int, kept: int) -> tuple[int, ...] | None:
         """Return the unused sources to drop so that source `kept` can grow by `new_files`; None if it cannot."""
@@ -256,13 +226,3 @@ class Sources:
                 f"a source of learner {name} has {new:,} new files, and lacks {missing:,} earlier ones; its other "
                 f"{files - new:,} files keep their position"
             )
-
-
-def _describe_other_data(name: str, ours: DataSet | None, other: str, theirs: CatalogEntry | None) -> str:
-    if theirs is not None and theirs.is_stream:
-        return (
-            f"learner {name} divides its data by files or rows, but learner {other} divides a stream by batches; give "
-            f"all sites the same loader. To change how the run divides it, restart learner {other} first"
-        )
-    detail = f" ({dataset_difference(ours, theirs)})" if ours and theirs and theirs.rows else ""
-    return f"learner {name} has other data than learner {other}{detail}; {SAME_DATA}"

@@ -5,13 +5,13 @@ Each site reads all batches of a stream, also those that it skips. So all report
 
 from collections.abc import Iterable
 
-from atoll.protocol.data_messages import StreamWindow
+from atoll.protocol.data_messages import WAIVER, StreamWindow
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import SourceLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data.datasets import fingerprint_difference
-from atoll.syncer.machine.data.listings import Listings
-from atoll.syncer.machine.data.streams import ON_PURPOSE, SAME_STREAM
+from atoll.syncer.machine.data.listings import DataRefusal, Listings
+from atoll.syncer.machine.data.streams import SAME_STREAM
 from atoll.syncer.machine.learners.members import Member, Roster
 
 KEPT_WINDOWS_MAX = 64
@@ -30,7 +30,7 @@ class StreamWindows:
         self._readers: dict[tuple[int, int], SessionId] = {}
         """That session, by the number of the source, and that of the window's first batch."""
 
-    def compare(self, member: Member, windows: Iterable[StreamWindow]) -> str | None:
+    def compare(self, member: Member, windows: Iterable[StreamWindow]) -> DataRefusal | None:
         """Record a learner's windows. Return the reason if it must stop, because an older session has read others."""
         listing = self._listings.of(member)
         for window in windows:
@@ -54,7 +54,7 @@ class StreamWindows:
         stopped = self._roster.by_session(newer)
         if stopped is not None and differs:
             whose = "the run's" if older == EARLIER else f"that of learner {older.name}"
-            self._listings.of(stopped).refusal = (
+            self._listings.of(stopped).refusal = DataRefusal(
                 f"the stream of learner {newer.name} has other batches than {whose} by batch {window.first_batch:,}, "
-                f"so samples would repeat; {SAME_STREAM}. {ON_PURPOSE}"
+                f"so samples would repeat; {SAME_STREAM}. {WAIVER}"
             )

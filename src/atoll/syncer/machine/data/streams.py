@@ -11,10 +11,6 @@ from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.data.datasets import fingerprint_difference
 
-ON_PURPOSE = (
-    "To begin other data on purpose, pass verify=False to learner.batches. If a trainer calls that for you, start a "
-    "new run from this one's model with --init"
-)
 SAME_STREAM = (
     "give all sites the same data, seeds and num_workers, and do not restore the loader's position. Or, at all sites: "
     f"{BY_SEED}; if each site has its own data, start a new run with --private-data"
@@ -22,12 +18,19 @@ SAME_STREAM = (
 
 
 def find_stream(ledger: DataLedger, dataset: DataSet) -> CatalogEntry | None:
-    """Return the known stream with these batches, or else one whose batches are unknown."""
-    streams = _streams_of(ledger)
-    same = [source for source in streams if _has_same_batches(source, dataset)]
-    unchecked = [source for source in streams if is_unchecked(ledger, source)]
-    fitting = [source for source in unchecked if not source.layout or _has_same_batching(source.layout, dataset.layout)]
+    """Return the newest known stream with these batches, or else one whose batches are unknown."""
+    fitting = [source for source in reversed(ledger.datasets()) if is_same_stream(ledger, source, dataset)]
+    same = [source for source in fitting if _has_same_batches(source, dataset)]
     return next(iter(same + fitting), None)
+
+
+def is_same_stream(ledger: DataLedger, source: CatalogEntry, dataset: DataSet) -> bool:
+    """Return whether a known source is this stream, or a stream with unknown batches that may be it."""
+    if not source.is_stream:
+        return False
+    if is_unchecked(ledger, source):
+        return source.layout is None or _has_same_batching(source.layout, dataset.layout)
+    return _has_same_batches(source, dataset)
 
 
 def is_unchecked(ledger: DataLedger, source: CatalogEntry) -> bool:
@@ -42,19 +45,16 @@ def is_unchecked(ledger: DataLedger, source: CatalogEntry) -> bool:
     return any(draw.stream_ranks and draw.order == order for draw in ledger.draws)
 
 
-def stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet, own_sources: Collection[int]) -> str | None:
-    """Return how a learner's stream differs from the run's, if samples may repeat because of it.
+def later_stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet, own_sources: Collection[int]) -> str | None:
+    """Return how a stream that a script opens later differs from the others', if samples may repeat because of it.
 
-    A script's later stream may have any batches. Only its layout is compared, and not with `own_sources`, which the
-    session has read before.
+    It may have any batches. Only its layout is compared, and not with `own_sources`, which the session has read before.
     """
     if find_stream(ledger, dataset) is not None:
         return None
-    others = [source for source in _begun_streams(ledger) if source.number not in own_sources]
-    mismatch = _layout_mismatch(name, dataset, others)
-    if mismatch is None and dataset.is_first:
-        return _first_stream_mismatch(ledger, name)
-    return mismatch
+    numbers = {planned.number for planned in ledger.plan.sources} - set(own_sources)
+    others = [source for source in reversed(ledger.datasets()) if source.number in numbers]
+    return _layout_mismatch(name, dataset, [source for source in others if ledger.is_begun(source.number)])
 
 
 def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -> str | None:
@@ -64,8 +64,7 @@ def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -
     if layouts and not any(_has_same_batching(layout, ours) for layout in layouts):
         return (
             f"learner {name} reads its stream with {_describe(ours)}, but the run with {_describe(layouts[0])}, so "
-            f"samples would repeat; use the run's numbers. Or start the data over at all sites: {BY_ROWS}; "
-            "for a weighted mix, pass by={dataset: weight, ...}"
+            f"samples would repeat; use the run's numbers. Or, at all sites: {BY_ROWS}"
         )
     for source in streams:
         if source.layout and _has_same_first_batches(source, dataset):
@@ -76,14 +75,18 @@ def _layout_mismatch(name: str, dataset: DataSet, streams: list[CatalogEntry]) -
     return None
 
 
-def _first_stream_mismatch(ledger: DataLedger, name: str) -> str | None:
-    """Return why a script's first stream cannot begin, given that the run does not have it."""
-    if _begun_streams(ledger):
+def first_stream_mismatch(ledger: DataLedger, name: str, dataset: DataSet, planned: list[CatalogEntry]) -> str | None:
+    """Return why a script cannot begin with a stream that is none of the `planned` sources."""
+    streams = [source for source in planned if source.is_stream]
+    if streams:
+        mismatch = _layout_mismatch(name, dataset, streams)
+        if mismatch is not None:
+            return mismatch
         return (
             f"the stream of learner {name} begins with other batches than the run's, so samples would repeat; "
             f"{SAME_STREAM}"
         )
-    if not all(source.is_stream for source in ledger.catalog.values()):
+    if planned:
         return (
             f"the run divides its data by files or rows, but learner {name} would divide its stream by batches, and "
             f"start over; give all sites the same loader and library. To keep the position of this stream, {BY_ROWS}"
@@ -94,21 +97,6 @@ def _first_stream_mismatch(ledger: DataLedger, name: str) -> str | None:
             'by="seed" to learner.batches, or --divide-by seed'
         )
     return None
-
-
-def _streams_of(ledger: DataLedger) -> list[CatalogEntry]:
-    """Return the run's streams, newest first."""
-    return [source for source in reversed(ledger.datasets()) if source.is_stream]
-
-
-def _begun_streams(ledger: DataLedger) -> list[CatalogEntry]:
-    return [source for source in _streams_of(ledger) if _is_begun(ledger, source)]
-
-
-def _is_begun(ledger: DataLedger, source: CatalogEntry) -> bool:
-    """Return whether any batch is read or leased. A site that failed before its first step does not bind the run."""
-    free = ledger.position(source.number).free.values()
-    return 0 < sum(len(piece.unread_rows) for piece in free) < source.rows
 
 
 def _has_same_batches(source: CatalogEntry, dataset: DataSet) -> bool:

@@ -1,21 +1,14 @@
-"""Reports sites that keep differing in their data or their hyperparameters.
+"""Reports sites that keep differing in their hyperparameters.
 
-Both may differ for a while, because a user changes them by restarting one site after the other.
+They may differ for a while, because a user changes them by restarting one site after the other.
 """
 
-from collections import defaultdict
-from collections.abc import Hashable
-
 from atoll.protocol.messages import Report
-from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.findings.hyperparameters import Hyperparameters
 from atoll.syncer.machine.learners.members import Member, Roster
 
 WINDOW_ROUNDS = 2
-DATA_WINDOWS = 10
-"""Windows in a row in which the data may differ without being a problem."""
-DATA_REMEDY = "give all sites the same sources, files and weights, and restart those that you change"
 
 
 class Differences:
@@ -25,8 +18,6 @@ class Differences:
         self._ctx = ctx
         self._roster = roster
         self._window: int | None = None
-        self._data_windows = 0
-        """Number of windows in a row in which the data has differed."""
         self._hyperparameters = Hyperparameters()
 
     def record_report(self, member: Member, report: Report, newest_slot: int) -> None:
@@ -35,7 +26,6 @@ class Differences:
         if self._window is None:  # A new syncer has nothing to compare yet.
             self._window = window
         if window != self._window:
-            self._compare_data()
             self._compare_hyperparameters()
             self._window = window
         self._hyperparameters.record(member.session.name, report)
@@ -44,19 +34,3 @@ class Differences:
         ready = {member.session.name for member in self._roster.ready()}
         for kind, problem in self._hyperparameters.end_window(ready).items():
             self._ctx.set_problem(kind, problem)
-
-    def _compare_data(self) -> None:
-        """Warn once the learners have read different data for DATA_WINDOWS windows in a row."""
-        groups: dict[Hashable, list[str]] = defaultdict(list)
-        for member in self._roster.present():
-            if member.data.identity is not None:
-                groups[member.data.identity].append(member.session.name)
-        self._data_windows = self._data_windows + 1 if len(groups) > 1 else 0
-        are_all_known = all(member.data.identity is not None for member in self._roster.ready())
-        if len(groups) == 1 and are_all_known:
-            self._ctx.set_problem(ProblemKind.OTHER_DATA, None)
-        elif self._data_windows == DATA_WINDOWS:
-            few, *_, most = sorted(groups.values(), key=len)
-            rounds = DATA_WINDOWS * WINDOW_ROUNDS
-            cause = f"learner {few[0]} has read other data than learner {most[0]} for {rounds} rounds"
-            self._ctx.set_problem(ProblemKind.OTHER_DATA, Problem(cause, DATA_REMEDY, kind=ProblemKind.OTHER_DATA))

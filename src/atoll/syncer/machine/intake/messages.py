@@ -194,7 +194,8 @@ class TrainingMessages:
         original = self._same_batches.find_original(member, report)
         if original is not None:
             reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}")
-            self._refuse_data(member, reason, describe_same_batches(member.session.name, f"learner {original}"))
+            text = describe_same_batches(member.session.name, f"learner {original}", report.first_batches)
+            self._refuse_data(member, reason, text)
         return original is None
 
     def _check_base(self, member: Member, report: Report) -> bool:
