@@ -38,6 +38,7 @@ def train(rounds: int, steps_ahead: int) -> list[Record]:
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder, "run")
         options = ["--run", str(run), "--listen", "127.0.0.1:0", "--learners", str(SITES), "--quiet"]
+        options.append("--no-verify-data")  # The sites train without any data.
         options += ["--set", f"interval={INTERVAL}", "--set", f"fragments={FRAGMENTS}"]
         site = [*TORCHRUN, "--nproc-per-node", str(RANKS), str(SITE), str(rounds * INTERVAL), str(steps_ahead)]
         subprocess.run([sys.executable, "-m", "atoll", "run", *options, "--", *site], env=environ, check=True)

@@ -140,7 +140,7 @@ def test_learner_with_other_data__is_refused(run, tmp_path: Path) -> None:
         def on_step_end(self, args, state, control, **_):
             other = trainer_of(tmp_path, AtollCallback(name="b"))
             other.train_dataset.reverse()
-            with pytest.raises(ConfigError, match=r"b has other data than learner a .* fixed seed .* shared=False"):
+            with pytest.raises(ConfigError, match=r"b has other data than the run .* fixed seed .* --private-data"):
                 other.train()
             control.should_training_stop = True
 

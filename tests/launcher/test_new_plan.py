@@ -286,3 +286,24 @@ def test_run_in_a_bucket__takes_a_new_plan(s3, start_atoll, start_sites, tmp_pat
     assert f"a, b: {CHANGE}" in output_of(start_atoll("resume", URL, "--new-recipe", "--yes"))
     for name, site in sites.items():
         wait_for_step(name, site, rows=16)
+
+
+@pytest.mark.slow
+def test_a_site_with_other_data__waits__until_the_owner_takes_its_data(start_syncer, start_sites, start_atoll, capsys):
+    start_syncer(sites=2)
+    sites = start_sites("ab")
+    sites["b"].terminate()
+    sites["b"].communicate()
+    Path("b/other-data").touch()
+    old_steps = steps_in(Path("b"))
+    sites["b"] = start_atoll("run", "--", *configured_loop("b"), ATOLL_JOIN="./run", ATOLL_NAME="b")
+    wait_for_status("learner b has other data than the run", capsys)
+
+    disagreement = output_of(start_atoll(*NEW_RECIPE, "--yes"), code=2)
+    assert "b: the same length, batch and model as now; its last start had other data" in disagreement
+    assert steps_in(Path("b")) == old_steps
+
+    assert "its data is that of b" in output_of(start_atoll(*NEW_RECIPE, "--yes", "--from-site", "b"))
+    wait_for_step("b", sites["b"], rows=8)
+    assert min(steps_in(Path("b"))[-1]["rows"]) >= 10**6
+    wait_for_status("learner a has other data than the run", capsys)

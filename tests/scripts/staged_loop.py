@@ -1,5 +1,7 @@
 """A tiny loop with a recipe: staged_loop.py FOLDER STEPS BATCH_ROWS [LR [TAG]]. It appends its steps to FOLDER/steps.
 
+It reads other rows if the file FOLDER/other-data exists.
+
 It slows down from the progress in the file `hold` on, and a little at its end, where 2% of the budget are six steps.
 """
 
@@ -31,7 +33,8 @@ if (load_folder / "state").exists():
 
 recipe = {"steps": steps, "batch_tokens": batch, "micro_batch_tokens": 4}
 learner = atoll.join(model, optimizer, **recipe, resumed_step=step, scheduler=scheduler, options=options)
-batches = learner.batches(torch.utils.data.DataLoader(range(200_000), batch_size=4))
+first_row = 10**6 if (folder / "other-data").exists() else 0
+batches = learner.batches(torch.utils.data.DataLoader(range(first_row, first_row + 200_000), batch_size=4))
 while learner.running:
     rows = [row for _ in range(learner.accumulation) for row in next(batches).tolist()]
     inputs = torch.randn(len(rows), 8)

@@ -196,7 +196,7 @@ def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_the_owner(cl
     right = Corpus("right", range(12), 400)
     first = site_of(fleet, [Corpus("wrong", range(8), 400)])
     train([first], 100, clock)
-    with pytest.raises(ConfigError, match="s1 has other data than the run .a source of 12 files has other names"):
+    with pytest.raises(ConfigError, match=r"s1 has other data than the run \(a source of 12 files has other names"):
         site_of(fleet, [right]).step()
     for site in fleet.sites:
         site.kill()

@@ -133,7 +133,7 @@ def test_a_crash_that_loses_reports_of_offsets__evicts_nobody(clock) -> None:
 
 def test_a_founder_with_missing_files__is_refused(clock) -> None:
     site_of(fleet := Fleet(2), [Corpus("web", range(12), 400)]).step()
-    with pytest.raises(ConfigError, match="s1 has other data than the run .a source lacks 4 of its 12 files"):
+    with pytest.raises(ConfigError, match=r"s1 has other data than the run \(a source lacks 4 of its 12 files"):
         site_of(fleet, [Corpus("web", range(8), 400)]).step()
 
 

@@ -52,6 +52,7 @@ def test_a_site_that_waives_the_comparison__needs_no_confirmation(clock) -> None
 def test_unreadable_files__may_be_removed__and_no_others(clock) -> None:
     fleet = running_run()
     [site] = fleet.sites
+    site.poll()
     requests = site.leader.requests
     last_file = names_in(requests.sources[0].names)[-1]
     requests.unreadable = (UnreadableFile(0, last_file, "web/11", "it is cut", is_damaged=True),)

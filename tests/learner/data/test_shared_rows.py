@@ -172,7 +172,7 @@ def test_sampler__without_rows__says_so() -> None:
 def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_said() -> None:
     fleet = Fleet(2)
     Site(fleet, lambda: DataLoader(range(300), 10)).step()
-    with pytest.raises(ConfigError, match=r"s1 has other data than learner s0 \(400 rows instead of 300\)"):
+    with pytest.raises(ConfigError, match=r"s1 has other data than the run \(400 rows instead of 300\)"):
         Site(fleet, lambda: DataLoader(range(400), 10)).step()
 
 

@@ -199,7 +199,7 @@ def test_an_empty_loader__is_an_error() -> None:
 
 
 def test_a_generator_that_has_ended__is_an_error_that_says_so() -> None:
-    batches = Session("a").batches((row for row in (1, 2)), by="seed")
+    batches = Session("a").batches((row for row in (1, 2)), shared=False)
     assert [next(batches), next(batches)] == [1, 2]
     with pytest.raises(ConfigError, match="the loader is a generator, which can be read only once"):
         next(batches)

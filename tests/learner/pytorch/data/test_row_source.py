@@ -126,13 +126,15 @@ class Mosaic(Library):
         self.streams = [SimpleNamespace(proportion=share, repeat=2 * share) for share in proportions]
 
 
-@pytest.mark.parametrize(("share", "sources"), [(0.8, 2), (0.5, 1)])
-def test_mosaics_streams__keep_their_proportions(share: float, sources: int, clock) -> None:
+def test_mosaics_streams__keep_their_proportions(clock) -> None:
     fleet = Fleet()
     fleet.by = "rows"
-    rows = Site(fleet, lambda: DataLoader(Mosaic(share, 1 - share), 8)).rows(400)
-    assert sum(row < 3200 for row in rows) / len(rows) == pytest.approx(share, abs=0.05 * (3 - sources))
-    assert len(fleet.bench.core._ctx.data.catalog) == sources
+    rows = Site(fleet, lambda: DataLoader(Mosaic(0.8, 0.2), 8)).rows(400)
+    assert sum(row < 3200 for row in rows) / len(rows) == pytest.approx(0.8, abs=0.03)
+
+
+def test_mosaics_streams_without_weights__stay_one_source() -> None:
+    assert len(files_of(DataLoader(Mosaic(0.5, 0.5), 8), ReaderSetup(), "rows").sources) == 1
 
 
 @pytest.mark.parametrize("row", [lambda n: n + random.randrange(2), lambda n: n / 7], ids=["random", "floats"])

@@ -105,7 +105,7 @@ class _RowReader:
 
     def __getitem__(self, row: int) -> RowReads:
         if self._generators is None:
-            with global_seed(0):
+            with all_seeded(generators_in(self._dataset), 0):
                 self._read(row)  # A data set may create its generators at its first use.
             self._generators = generators_in(self._dataset)
         reads = []

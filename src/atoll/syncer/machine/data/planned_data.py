@@ -70,7 +70,7 @@ class PlannedData:
             self._ctx.write(SourceLine(self._ctx.now_ns, update), sync=True)
 
     def _entries(self) -> list[CatalogEntry]:
-        """Return the plan's sources, newest first. A run from before version 0.13 has only its catalog."""
+        """Return the plan's sources, newest first. A run of version 0.12 has only its catalog."""
         ledger = self._ctx.data
         numbers = [planned.number for planned in ledger.plan.sources] or list(ledger.catalog)
         return [ledger.catalog[number] for number in reversed(numbers)]
@@ -85,18 +85,17 @@ class PlannedData:
         entries = self._entries()
         if not entries:  # The run's sites have drawn their batches themselves so far.
             return None
-        if all(entry.is_stream for entry in entries):
+        if source.dataset is None:
+            differences = self._file_differences(source)
+        else:
+            differences = [dataset_difference(source.dataset, entry) for entry in entries if entry.rows]
+        if None in differences:
+            return None
+        if entries[0].is_stream:
             return (
                 f"learner {name} divides its data by files or rows, but the run divides a stream by batches; give all "
                 "sites the same loader"
             )
-        if source.dataset is None:
-            differences = self._file_differences(source)
-        else:
-            datasets = [entry for entry in entries if entry.rows and not entry.is_stream]
-            differences = [dataset_difference(source.dataset, entry) for entry in datasets]
-        if None in differences:
-            return None
         detail = differences[0] if differences else _describe_unknown(source)
         return f"learner {name} has other data than the run ({detail}); {SAME_DATA}. {OWN_DATA}. {WAIVER}"
 
@@ -104,7 +103,7 @@ class PlannedData:
         """Return how a source differs from each list of the plan that has some of its files, newest first."""
         ledger = self._ctx.data
         numbers = match_scores(ledger, source)
-        if not ledger.plan.sources:  # Before version 0.13, a run stored neither the sites' lists nor their weights.
+        if not ledger.plan.sources:  # Version 0.12 stored neither the sites' lists nor their weights.
             return [self._new_files(source, number) for number in numbers]
         candidates = [planned for planned in reversed(ledger.plan.sources) if planned.number in numbers]
         return [self._file_difference(source, planned) for planned in candidates]
