@@ -155,6 +155,7 @@ class SharedRows:
         self.growth = ()
         self._cut_at(self.received)
         self.drawn = self.received
+        self._pace = _LoaderPace()  # A row may now be a whole batch, so the old speed would inflate the leases.
         self._pace.drawn = self.received
         self._passed_position = first_row
         self._newest_position = None

@@ -339,6 +339,16 @@ def test_a_loader_that_a_later_epoch_switches_to__is_divided(first: str, second:
     assert len(set(rows)) == len(rows)
 
 
+def test_a_stream_after_a_data_set__gets_leases_of_its_own_size() -> None:
+    fleet = Fleet(2)
+    sites = [Site(fleet, lambda: DataLoader(range(100_000), 256)) for _ in range(2)]
+    for site in sites:
+        site.rows(5)
+        site.read(lambda: DataLoader(Rows(), 1))
+    rows = [row for _ in range(30) for site in sites for row in site.rows()]
+    assert len(set(rows)) == len(rows)
+
+
 def test_a_refusal_after_the_first_wait__stops_the_site() -> None:
     fleet = Fleet()
     site_with(fleet).rows(30)
