@@ -146,7 +146,7 @@ def test_numbers_of_concepts() -> None:
         "settings": len(fields(RunConfig)),
         "tape lines": len(get_args(Record)),
     }
-    assert numbers == {"commands": 19, "options": 68, "settings": 38, "tape lines": 34}
+    assert numbers == {"commands": 19, "options": 69, "settings": 38, "tape lines": 35}
 
 
 def test_readers_of_data__see_only_the_narrow_interface() -> None:

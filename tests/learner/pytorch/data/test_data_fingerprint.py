@@ -140,6 +140,21 @@ def test_a_data_set_that_only_reads_batches__is_compared() -> None:
     assert fingerprint_difference(of(0), of(100))
 
 
+def test_a_worker_init_fn__gets_the_scripts_data_set() -> None:
+    class Opened(Dataset):
+        def __len__(self) -> int:
+            return 100
+
+        def __getitem__(self, index: int) -> np.ndarray:
+            return self.read(index)
+
+    def open_files(_: int) -> None:
+        torch.utils.data.get_worker_info().dataset.read = values
+
+    loader = DataLoader(Opened(), num_workers=1, multiprocessing_context="fork", worker_init_fn=open_files)
+    assert data_fingerprint(loader) == fingerprint(values)
+
+
 def test_random_state__is_unchanged() -> None:
     def draw(_: int = 0) -> tuple[float, ...]:
         return random.random(), np.random.rand(), torch.rand(()).item()

@@ -13,12 +13,13 @@ A data set that leaves nothing to compare is refused.
 import itertools
 import os
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, Dataset
+from torch.utils.data import BatchSampler, DataLoader, Dataset, get_worker_info
 
 from atoll.errors import ConfigError, DataError, DataUnreachableError
 from atoll.learner.data.read_errors import may_be_outage, public_error
@@ -115,16 +116,26 @@ class _RowReader:
         return RowReads(*reads)
 
     def _read(self, row: int) -> Any:
-        if self._takes_lists:
-            return self._dataset[[row]]
         if getattr(type(self._dataset), "__getitem__", None) in (None, Dataset.__getitem__):
             return self._dataset.__getitems__([row])
-        return self._dataset[row]
+        try:
+            return self._dataset[row]
+        except Exception:
+            if not self._takes_lists:
+                raise
+        return self._dataset[[row]]
+
+    def init_worker(self, worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
+        """Call the script's `worker_init_fn`, which expects its own data set in `get_worker_info()`."""
+        object.__setattr__(get_worker_info(), "dataset", self._dataset)
+        if worker_init_fn is not None:
+            worker_init_fn(worker)
 
 
 def _read_rows(dataset: Any, options: dict[str, Any], *, takes_lists: bool = False) -> list[RowReads]:
     """Read some rows with these options of a DataLoader. Raises DataError."""
     reader = _RowReader(dataset, takes_lists=takes_lists)
+    options = options | {"worker_init_fn": partial(reader.init_worker, options.get("worker_init_fn"))}
     try:
         with global_seed(0):
             return list(DataLoader(reader, None, sampler=fingerprint_rows(len(dataset)), collate_fn=_same, **options))
