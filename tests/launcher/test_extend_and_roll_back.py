@@ -23,6 +23,7 @@ LISTEN = ("--listen", "127.0.0.1:0")
 SPOILED = """
 import os, time, torch, atoll
 torch.set_num_threads(1)
+torch.manual_seed(0)
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 learner = atoll.join(model, optimizer)

@@ -31,7 +31,7 @@ from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import copy_checkpoint
 from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory.terms import newest_number, take_term
-from atoll.storage.tape.data_state import CatalogEntry, DataState, StoredPosition
+from atoll.storage.tape.data_state import CatalogEntry, DataPlan, DataState, PlannedSource, StoredPosition
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import TAPE_SCHEMA, ReopenedLine, RunState
 from atoll.syncer.persistence.takeover import TermWatch
@@ -105,6 +105,19 @@ def test_rollback__forgets_the_windows_of_a_stream_after_its_checkpoint(run: Pat
     lines = Reopening(snapshot, target, StoredRun(run).config(), term=9, now_ns=0).roll_back()
     [reopened] = (line for line in lines if isinstance(line, ReopenedLine))
     assert reopened.data.catalog == (stream._replace(windows=windows[:2]),)
+
+
+@pytest.mark.parametrize("is_other_stage", [False, True])
+def test_rollback__restores_the_planned_data__only_of_another_stage(run: Path, monkeypatch, is_other_stage) -> None:
+    old, new = (DataPlan((PlannedSource(number, b"\1", 1.0),)) for number in (1, 2))
+    catalog = tuple(CatalogEntry(number, bytes(6), rows=100) for number in (1, 2))
+    snapshot = load_past(run / "tape", 1).snapshot
+    state = replace(snapshot.run_state(), data=DataState(catalog=catalog, plan=new))
+    state = replace(state, plan=replace(state.plan, stage=state.plan.stage + is_other_stage))
+    monkeypatch.setattr(snapshot, "run_state", lambda: state)
+    target = replace(checkpoints_of(run)[0], data=DataState(plan=old))
+    lines = Reopening(snapshot, target, StoredRun(run).config(), term=9, now_ns=0).roll_back()
+    assert lines[-1].data.plan == (old if is_other_stage else new)
 
 
 def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: Path, capsys) -> None:

@@ -20,6 +20,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from atoll.control.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
+from atoll.monitor.view.reader import fold_run
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.fake_gpu import gpu_environ
@@ -204,7 +205,11 @@ def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, star
         file.unlink()
     oldest = str(checkpoints_of(tmp_path / "run")[0].slot)
     output_of(start_atoll("rollback", "run", "--to", oldest, "--skip-data", "--lr-scale", "0.5"))
-    output = output_of(titan("annealed", "--learners", "2", steps=160))
+    process = titan("annealed", "--learners", "2", steps=160)
+    run = tmp_path / "run"
+    wait_for(lambda: len(fold_run(run).alerts.refusals) == 2, "the refusals", of=process, deadline_s=400)
+    output_of(start_atoll("resume", "run", "--new-recipe", "--yes"))
+    output = output_of(process)
     assert output.count("reads a new source") == 1
     for name in ("l1.0", "l2.0"):
         first, *_, last = steps_of(tmp_path, name)
