@@ -11,6 +11,7 @@ import torch
 
 from atoll.cli.main import main
 from atoll.control.rollback import checkpoints_of
+from atoll.monitor.view.reader import fold_run
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
@@ -93,12 +94,13 @@ def test_a_site_with_other_ranks__waits__and_the_remedy_works(start_atoll, tmp_p
     assert_disjoint(rows_in(tmp_path), ranks=4)
 
 
-def test_a_script_that_restores_its_loader__waits__with_the_remedy(start_atoll, tmp_path: Path) -> None:
+def test_a_script_that_restores_its_loader__is_refused__with_the_remedy(start_atoll, tmp_path: Path) -> None:
     options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
     run = start_atoll("run", *options, "--", sys.executable, SHARDED_STREAM, "crash")
-    assert "do not restore the loader's position" in next(line for line in run.stdout if " waits: " in line)
-    run.terminate()
-    run.communicate(timeout=120)
+    output, _ = run.communicate(timeout=250)
+    assert "do not restore the loader's position" in output
+    [refusal] = fold_run(tmp_path / "run").alerts.refusals.values()
+    assert refusal.has_other_data
     rows = [row for own in rows_in(tmp_path).values() for row in own]
     assert len(set(rows)) == len(rows)
 
