@@ -1,6 +1,6 @@
 """Compares the sites' proposals for a run's next plan, for `atoll resume --new-recipe`. Pure."""
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -42,12 +42,14 @@ class PlanChange:
         """Return the plan that follows from the options alone. Raises ConfigError if the run cannot continue so."""
         return self._checked(plan_with_options(self.present, self.given))
 
-    def candidates(self, proposals: Mapping[str, Proposal]) -> list[Candidate]:
+    def candidates(self, proposals: Mapping[str, Proposal], with_other_data: Container[str] = ()) -> list[Candidate]:
         """Return one candidate for each group of sites that agree. Unknown hyperparameters agree with any."""
         known = next(filter(None, (proposal.hyperparameters for proposal in proposals.values())), ())
         groups: dict[object, Candidate] = {}
         for site, proposal in proposals.items():
             plan, text = self._evaluate(proposal._replace(hyperparameters=proposal.hyperparameters or known))
+            if site in with_other_data:
+                text += "; its last start had other data than the run"
             key = text if plan is None else (text, plan.length)
             group = groups.get(key, Candidate((), plan, text))
             groups[key] = group._replace(sites=(*group.sites, site))

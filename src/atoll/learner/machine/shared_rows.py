@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.common.state_machine import Average
-from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
+from atoll.learner.machine.lease_requests import FIRST_KEY, FeedId, LeaseRequests
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.data_messages import GOLDEN, DataSet, Growth, LeaseRequest, Piece, Source
 
@@ -155,6 +155,7 @@ class SharedRows:
         self.growth = ()
         self._cut_at(self.received)
         self.drawn = self.received
+        self._pace = _LoaderPace()  # A row may now be a whole batch, so the old speed would inflate the leases.
         self._pace.drawn = self.received
         self._passed_position = first_row
         self._newest_position = None
@@ -245,7 +246,7 @@ class SharedRows:
         if requests is None or self.dataset is None or requests.is_asking(self.key):
             return
         if self.key not in requests.sources:
-            requests.open(Source.of_dataset(self.key, self.dataset._replace(is_first=not self.switches)))
+            requests.open(Source.of_dataset(self.key, self.dataset._replace(is_first=self.key == FIRST_KEY)))
         wanted_rows, min_rows = self._lease_size()
         is_low = self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows)
         if is_low or self.is_starving:

@@ -10,7 +10,6 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data.independent_draws import record_draw, report_repeats
 from atoll.syncer.machine.data.leases import DataLeases, record_offsets
 from atoll.syncer.machine.data.same_batches import SameBatches, describe_same_batches
-from atoll.syncer.machine.findings.differences import Differences
 from atoll.syncer.machine.findings.fleet_batch import FleetBatch
 from atoll.syncer.machine.findings.notices import LearnerNotices
 from atoll.syncer.machine.findings.site_networks import review_site_network
@@ -58,7 +57,6 @@ class TrainingMessages:
         self._leases = DataLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
         self._same_batches = SameBatches(ctx, roster)
-        self._differences = Differences(ctx, roster)
         self._changes = ChangeNotices(ctx)
         self._fleet_batch = FleetBatch(ctx, roster)
 
@@ -95,7 +93,7 @@ class TrainingMessages:
         if has_usable_data:
             self._count_steps(member, report)
             self._write_report(member, report)
-            self._compare_setup(member, report)
+            self._record_setup(member, report)
             self._announce_changes(member)
             round_ns = self._ctx.config.fragments * self._slots.interval_ns
             review_site_network(self._ctx, member, report.site_network, round_ns)
@@ -148,14 +146,13 @@ class TrainingMessages:
         if report.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(report.metrics)))
 
-    def _compare_setup(self, member: Member, report: Report) -> None:
-        """Warn if the learner's model, data or hyperparameters do not fit those of the others."""
+    def _record_setup(self, member: Member, report: Report) -> None:
+        """Record the learner's rate and the kind of its batches, and show its warnings."""
         if report.lr:
             member.setup.lr = report.lr
         self._recipes.record_lr(member, report.lr)
         member.data.may_be_skewed = report.uneven
         self._notices.show_notes(member, report.notes)
-        self._differences.record_report(member, report, self._slots.reached)
 
     def _on_announce(self, member: Member, announce: Announce) -> str | None:
         if not all(map(self._ctx.constants.fits, announce.constants)):
@@ -198,7 +195,8 @@ class TrainingMessages:
         original = self._same_batches.find_original(member, report)
         if original is not None:
             reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}")
-            self._refuse_data(member, reason, describe_same_batches(member.session.name, f"learner {original}"))
+            text = describe_same_batches(member.session.name, f"learner {original}", report.first_batches)
+            self._refuse_data(member, reason, text)
         return original is None
 
     def _refuse_data(self, member: Member, reason: Reason, text: str) -> None:
