@@ -100,8 +100,8 @@ class NewPlan:
         self.run.wait_while(self.run.has_syncer, warn)
         idle_run = self._idle_run()
         plan = change.without_sites()
-        self._confirm(change, plan, data_setters=())
-        self._store(idle_run, plan, data_setters=())
+        self._confirm(change, plan, data_setters=None)
+        self._store(idle_run, plan, data_setters=None)
         print(TICKETS_EXPIRED)
         print(
             "if the configs have other edits, start the syncer and the sites, and repeat this command without options"
@@ -148,7 +148,7 @@ class NewPlan:
             )
         return idle_run
 
-    def _store(self, idle_run: IdleRun, plan: Plan, data_setters: tuple[str, ...]) -> None:
+    def _store(self, idle_run: IdleRun, plan: Plan, data_setters: tuple[str, ...] | None) -> None:
         with _explaining_failed_write():
             reopened = idle_run.change_plan(plan, data_setters)
         assert reopened.stage is not None
@@ -285,7 +285,7 @@ class NewPlan:
             print(f"  {', '.join(sorted(absent))}: no answer")
         return candidates
 
-    def _choose(self, change: PlanChange, answers: Answers) -> tuple[Plan, tuple[str, ...]]:
+    def _choose(self, change: PlanChange, answers: Answers) -> tuple[Plan, tuple[str, ...] | None]:
         """Return the plan on which the sites agree or that the owner names, and the sites that may set its data."""
         candidates = self._show(change, answers)
         silent = answers.silent
@@ -297,7 +297,7 @@ class NewPlan:
                 "right site with --from-site NAME, or ask no site with --wait 0"
             )
         if not candidates:
-            return self._plan_without_answers(change, answers.known), ()
+            return self._plan_without_answers(change, answers.known), None
         if len(candidates) > 1:
             site = self._ask_for_site(candidates)
             return plan_of_site(candidates, site), (site,)
@@ -317,10 +317,10 @@ class NewPlan:
             raise ConfigError("the sites disagree; name the one with the right config with --from-site NAME")
         return self._ask(f"the sites disagree; which has the right config, such as {candidates[0].sites[0]}?")
 
-    def _confirm(self, change: PlanChange, plan: Plan, data_setters: tuple[str, ...]) -> None:
+    def _confirm(self, change: PlanChange, plan: Plan, data_setters: tuple[str, ...] | None) -> None:
         progress = min(1.0, change.position.progress_under(plan))
         print(f"the new plan is {self._describe(plan)}; it continues {describe_position(plan, progress)}")
-        print(f"its data is that of {_describe_setters(data_setters)}")
+        print("its data stays" if data_setters is None else f"its data is that of {_describe_setters(data_setters)}")
         if not self.is_confirmed and self._ask("commit it? [y/N]").lower() not in ("y", "yes"):
             raise ConfigError("the new plan was not confirmed; correct the configs, and repeat the command")
 
@@ -337,7 +337,7 @@ class NewPlan:
 def _describe_setters(sites: tuple[str, ...]) -> str:
     if len(sites) == 1:
         return sites[0]
-    return f"the first of {', '.join(sites)} to open any" if sites else "the first site to open any"
+    return f"the first of {', '.join(sites)} to open any"
 
 
 def _awaits_owner(refusal: RefusalLine) -> bool:

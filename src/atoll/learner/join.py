@@ -31,8 +31,9 @@ from atoll.learner.process.connection import CheckMemory, CheckRanks, Connection
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
 from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.recipe_share import LoopShare, fetch_sites, share_of_loop, share_of_program
-from atoll.plan.model_settings import with_settings
+from atoll.plan.model_settings import parse_settings, with_settings
 from atoll.plan.proposals import unmet_requests
+from atoll.plan.saved_config import SAVED
 from atoll.protocol.base_model import Signatures
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.hyperparameters import StatedValues, highest_rate, stated_values
@@ -155,6 +156,8 @@ def prepare_join(
     step_log_folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     name_wait_s = _name_wait_s(options)
     extra = with_settings(options.compatibility_tag, arguments.settings)
+    if leads:
+        _note_omitted_settings(arguments.settings, extra)
     name = _choose_name(arguments.name, source, leads=leads)
     share = share_of_program(arguments)
     if arguments.batch is not None and leads:  # The other nodes may have no route to the syncer.
@@ -199,6 +202,13 @@ def prepare_join(
     logs = SessionLogs(step_log_folder, setup.name)
     timeout_s = arguments.timeout_s + name_wait_s
     return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step)
+
+
+def _note_omitted_settings(settings: Iterable[str], extra: str) -> None:
+    included = parse_settings(extra)
+    omitted = [name.removeprefix(SAVED) for name in settings if name not in included]
+    if omitted:
+        note(f"the run has no room for the model's setting {omitted[0]!r:.100}; set it again after an export")
 
 
 def _has_tiny_steps(tensors: tuple[TensorSpec, ...], hyperparameters: StatedValues) -> bool:

@@ -14,7 +14,7 @@ ROUNDED_DISTANCE_MAX = 0.1
 QUANTIZED_DISTANCE_MAX = 0.7
 """That, and five times the typical change by quantization to 4 bits. It limits the root of the mean square."""
 WAIVER = "name those that may differ in JoinOptions(local_frozen=...)"
-REMEDY = f"load the same base model at every start of every site, give new frozen layers a seed, or {WAIVER}"
+REMEDY = f"load the run's base model, or {WAIVER}; for frozen layers that begin at random, start a new run with a seed"
 
 
 class Signature(NamedTuple):

@@ -25,16 +25,27 @@ def test_a_second_site__is_compared_in_its_hello(base, is_refused: bool) -> None
     bench.hello("a", base=BASE)
     answer = bench.hello("b", base=base)
     assert isinstance(answer, Welcome) != is_refused
-    assert not is_refused or (answer.kind is RefusalKind.LAYOUT and "load the same base model" in answer.message)
+    assert not is_refused or (answer.kind is RefusalKind.LAYOUT and "load the run's base model" in answer.message)
 
 
 def test_a_lone_site__that_restarts_with_another_base__is_refused__also_by_the_next_syncer() -> None:
     bench = Bench()
     bench.hello("a", base=BASE)
     bench.report("a", 0)
+    announce = bench.announce("a", 1, 1, steps=2)
+    bench.report("a", 2)
+    bench.arrive("a", announce)
     bench.feed(StreamClosed(bench.streams["a"]))
     restarted(bench)
     assert "other frozen parameters" in bench.hello("a", base=(Signature("tower", -1.0),)).message
+
+
+def test_a_site_that_has_left_before_any_merge__binds_nobody() -> None:
+    bench = Bench(learners=3)
+    bench.hello("a", base=BASE)
+    bench.feed(StreamClosed(bench.streams["a"]))
+    assert isinstance(bench.hello("b", base=(Signature("tower", -1.0),)), Welcome)
+    assert "other frozen parameters" in bench.hello("c", base=BASE).message
 
 
 def test_a_first_site_that_waives_the_check__does_not_waive_it_for_the_others() -> None:

@@ -331,10 +331,11 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         longest = max(combined.flattened, key=batch_count)
         self._batches = RunBatches(self.learner, longest, trainer.accumulate_grad_batches)
         self._loader_patches.callback(self._batches.end_pass)
+        ranks = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
         for index, loader in enumerate(combined.flattened):
             if loader is not longest:
                 seed = self.learner.data_seed + index
-                self._loader_patches.callback(reorder(loader, seed, trainer.world_size, epoch=trainer.current_epoch))
+                self._loader_patches.callback(reorder(loader, seed, ranks, epoch=trainer.current_epoch))
         for name in ("flattened", "limits"):
             self._loader_patches.callback(setattr, combined, name, getattr(combined, name))
         combined.flattened = [self._batches if loader is longest else loader for loader in combined.flattened]

@@ -42,6 +42,7 @@ from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.optim.hyperparameters import warn_of_fixed_lr
 from atoll.learner.pytorch.optim.schedules import torch_scheduler
+from atoll.learner.pytorch.optim.stated_values import read_stated_values
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import Group, group_of
 from atoll.learner.pytorch.parallel.data_group import data_place_of
@@ -167,12 +168,20 @@ def join(
     arguments = replace(arguments, name=name or name_of_rank(one_learner_per_rank=options.one_learner_per_rank))
     if scheduler is not None:
         torch_scheduler(scheduler)
+    deepspeed_scheduler = scheduler if zero.is_scheduler(scheduler) else zero.scheduler_of(model)
     model = module_of(model)
     if isinstance(model, nn.Module):
         arguments = replace(arguments, settings=settings_of(model) | config_changes(model))
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     build_local_model = partial(
-        _check_and_wrap_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group
+        _check_and_wrap_model,
+        model,
+        optimizer,
+        deepspeed_scheduler,
+        options,
+        experts=experts,
+        tied=tied,
+        data_group=data_group,
     )
     if is_off():
         return cast(Learner, SoloLearner(build_local_model(leads=False), arguments, group))
@@ -205,7 +214,15 @@ def _start_rank(
 
 @_without_garbage_collection()
 def _check_and_wrap_model(
-    model: nn.Module, optimizer: Any, options: JoinOptions, *, experts: Any, tied: Any, data_group: Any, leads: bool
+    model: nn.Module,
+    optimizer: Any,
+    deepspeed_scheduler: Any,
+    options: JoinOptions,
+    *,
+    experts: Any,
+    tied: Any,
+    data_group: Any,
+    leads: bool,
 ) -> LocalModel:
     """Validate the model and its optimizers, and wrap this rank's part of them. Only rank 0 (`leads`) warns."""
     check_model(model)
@@ -225,6 +242,8 @@ def _check_and_wrap_model(
     local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place_of(model, data_group))
     if not is_off():
         local.sample_base(options.local_frozen)
+        stated = read_stated_values(optimizers, deepspeed_scheduler, may_add_groups=options.exchange_frozen)
+        local.traits = local.traits._replace(hyperparameters=stated)
     if leads:
         warn_of_environment()
         warn_of_unknown_decay(optimizers)

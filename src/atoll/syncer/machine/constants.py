@@ -1,4 +1,4 @@
-"""The present values of the model's integer tensors. They cannot be averaged, so the newest change wins (R29)."""
+"""The present values of the model's integer tensors. They cannot be averaged, so the newest values win (R29)."""
 
 from collections.abc import Iterable
 

@@ -141,7 +141,7 @@ class Syncer:
         self.finish = Finish(ctx, roster, self.fragments, self._outcomes, self.slots, self._checkpoints)
         self._early_end = EarlyEnd(ctx, roster, self.slots, self.finish, self.fragments, self._checkpoints)
         self._recipes = Recipes(ctx, roster, self.fragments, self.slots, self.finish)
-        self._handshake = Handshake(ctx, roster, self.finish, self._recipes, learners_max)
+        self._handshake = Handshake(ctx, roster, fleet, self.finish, self._recipes, learners_max)
         self._incoming = IncomingContributions(
             ctx, roster, self.fragments, self._admission, self._outcomes, self.shards, self.slots, self.finish
         )
@@ -454,7 +454,7 @@ class Syncer:
         member.setup.model_settings = hello.extra
         member.setup.hyperparameters = hello.hyperparameters
         member.setup.recipe = hello.recipe
-        self._fleet.record_base(hello.base)
+        self._fleet.record_base(hello.name, hello.base)
         self._follow_fleet(member)
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
             member.warnings.announced_changes = changes_for(self._ctx, member)

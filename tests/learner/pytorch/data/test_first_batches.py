@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from atoll.learner.pytorch.checks.first_batches import FirstBatches
+from atoll.learner.pytorch.checks.open_loaders import OpenLoaders
 from atoll.protocol.messages import HIDDEN_BATCHES, Advice, Counters, Leave, RefusalKind, Refuse, Report, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.events import StreamClosed
@@ -20,7 +21,7 @@ def checksum(seed: int, wrap=lambda model: model, tokens: int = 100) -> int:
     model = wrap(torch.nn.Embedding(100, 2))
     chance = torch.Generator().manual_seed(seed)
     model(input=torch.zeros(2, 8, dtype=torch.int64))  # The check begins after the first step.
-    check = FirstBatches(model)
+    check = FirstBatches(model, OpenLoaders())
     for _ in range(5):
         model(input=torch.randint(tokens, (2, 8), generator=chance))
         with torch.no_grad():
@@ -33,6 +34,24 @@ def checksum(seed: int, wrap=lambda model: model, tokens: int = 100) -> int:
 def test_checksum__depends_only_on_the_training_batches() -> None:
     assert 0 != checksum(0) == checksum(0) != checksum(1)
     assert checksum(0, tokens=1) == HIDDEN_BATCHES
+
+
+@pytest.mark.parametrize("only_validates", [False, True])
+def test_a_loader_that_was_open_before_the_reseeding__is_compared_despite_other_noise(only_validates: bool) -> None:
+    def checksum_of(order_seed: int, noise_seed: int) -> int:
+        torch.manual_seed(order_seed)
+        loaders = OpenLoaders()
+        batches = iter(torch.utils.data.DataLoader(torch.arange(400.0).view(100, 4), 4, shuffle=True))
+        first = next(batches)
+        torch.manual_seed(noise_seed)
+        check = FirstBatches(model := torch.nn.Linear(4, 1), loaders)
+        for _ in range(3):
+            model((first if only_validates else next(batches)) + torch.randn(4, 4))
+            check.after_batch()
+        return check.checksum()
+
+    assert (checksum_of(0, noise_seed=1) == checksum_of(0, noise_seed=2)) != only_validates
+    assert checksum_of(0, noise_seed=1) != checksum_of(1, noise_seed=1)
 
 
 class Ignoring(torch.nn.Module):
@@ -54,7 +73,7 @@ class Ignoring(torch.nn.Module):
 def test_an_input_that_all_sites_share__does_not_hide_whether_their_batches_are_equal(passes) -> None:
     checksums = []
     for site in (0, 0, 1):
-        check = FirstBatches(model := Ignoring())
+        check = FirstBatches(model := Ignoring(), OpenLoaders())
         for step in range(5):
             for inputs in passes(torch.tensor([site, step]), torch.tensor([step])):
                 model(*inputs)
@@ -67,7 +86,7 @@ def test_an_input_that_all_sites_share__does_not_hide_whether_their_batches_are_
     ("is_seeded", "draw", "expected"), [(False, int, HIDDEN_BATCHES), (True, int, 0), (False, random.random, 0)]
 )
 def test_hidden_inputs__are_reported__unless_they_follow_the_learners_seed(is_seeded, draw, expected: int) -> None:
-    check = FirstBatches(model := Ignoring(), is_seeded=is_seeded)
+    check = FirstBatches(model := Ignoring(), OpenLoaders(), is_seeded=is_seeded)
     for _ in range(5):
         model.forward(draw())  # No hook runs, as in a compiled step.
         check.after_batch()

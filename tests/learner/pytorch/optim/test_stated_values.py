@@ -1,15 +1,16 @@
 """A site states the hyperparameters of its config, and never those of its schedule or its checkpoint."""
 
+from types import SimpleNamespace
+
 import msgspec
 import numpy as np
 import pytest
 import torch
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 
-from atoll.learner.arguments import JoinArguments
+from atoll.learner.arguments import JoinArguments, OptimizerTraits
 from atoll.learner.join import prepare_join
 from atoll.learner.options import JoinOptions
-from atoll.learner.pytorch.optim.hyperparameters import traits_of
 from atoll.learner.pytorch.optim.state_origin import StateOrigin, write_origin
 from atoll.learner.pytorch.optim.stated_values import read_stated_values
 from atoll.protocol.hyperparameters import StatedValues, combined, differences
@@ -71,7 +72,28 @@ def test_a_scheduler_that_is_built_after_the_load__hides_the_config(monkeypatch)
     before = [dict(group) for group in optimizer.param_groups]
     monkeypatch.setattr(torch.optim.Optimizer, "_atoll_loads", {optimizer: (before, before)}, raising=False)
     OneCycleLR(optimizer, 0.25, total_steps=10)
+    assert stated(optimizer)["lr"] == (0.25,), "Accelerate lets each fresh optimizer load its own state"
+    train(optimizer)
     assert stated(optimizer) == {}
+
+
+def test_a_state_that_no_checkpoint_has_brought__hides_nothing(monkeypatch) -> None:
+    monkeypatch.setattr(torch.optim.Optimizer, "_atoll_loads", None, raising=False)
+    assert stated(optimizer_with(kind=torch.optim.Adagrad, lr=0.5))["lr"] == (0.5,)
+    monkeypatch.setattr(torch.optim.Optimizer, "_atoll_loads", {})
+    train(optimizer := optimizer_with(lr=0.5))
+    assert stated(optimizer)["lr"] == (0.5,)
+
+
+def test_a_site_that_has_unfrozen_layers__states_the_values_of_a_fresh_one() -> None:
+    fresh, resumed = optimizer_with({}), optimizer_with({}, {"lr": 1e-4})
+    assert read_stated_values([fresh], may_add_groups=True) == read_stated_values([resumed], may_add_groups=True)
+
+
+@pytest.mark.parametrize("peak", ["max_lrs", "org_lrs"])
+def test_a_scheduler_of_deepspeed__has_the_peak_rate(peak: str) -> None:
+    values = read_stated_values([optimizer_with(lr=1e-6)], SimpleNamespace(**{peak: [3e-4]}))
+    assert dict(values)["lr"] == (3e-4,)
 
 
 def test_a_site__has_the_values_of_all_its_pipeline_stages__unless_one_is_unknown() -> None:
@@ -111,7 +133,9 @@ def test_differences__name_each_value_that_both_state(other: dict, names: list[s
 def test_a_scripts_own_declaration__wins() -> None:
     arguments = JoinArguments("127.0.0.1:1", "a", options=JoinOptions(hyperparameters={"lr": np.float32(1e-6), "b": 2}))
     prepared = prepare_join(
-        (TensorSpec("weight", (2, 2), "float32"),), arguments, optimizer=traits_of([optimizer_with()])
+        (TensorSpec("weight", (2, 2), "float32"),),
+        arguments,
+        optimizer=OptimizerTraits(hyperparameters=read_stated_values([optimizer_with()])),
     )
     assert prepared.setup.hyperparameters == (("b", (2,)), ("lr", (1e-6,)))
     assert prepared.setup.recipe.tiny_steps
@@ -130,6 +154,6 @@ def test_a_scripts_own_declaration__wins() -> None:
 )
 def test_tiny_rates__ask_for_fp32_without_an_option(rate: float, dtype: str, option, is_tiny: bool) -> None:
     arguments = JoinArguments("127.0.0.1:1", "a", options=JoinOptions(tiny_steps=option))
-    traits = traits_of([optimizer_with(lr=rate)])
+    traits = OptimizerTraits(hyperparameters=read_stated_values([optimizer_with(lr=rate)]))
     prepared = prepare_join((TensorSpec("weight", (2, 2), dtype),), arguments, optimizer=traits)
     assert prepared.setup.recipe.tiny_steps is is_tiny

@@ -13,6 +13,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.checks.first_batches import FirstBatches
 from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
+from atoll.learner.pytorch.checks.open_loaders import OpenLoaders
 from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
 from atoll.protocol.messages import Report
 from atoll.protocol.validation import one_line
@@ -68,8 +69,10 @@ class Diagnostics:
         )
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
         self._batches: FirstBatches | None = None
+        self._loaders = OpenLoaders()
         self._model = model
         self._leads = leads
+        self._has_stepped = False
 
     def after_join(self, exchanged: Iterable[Tensor]) -> None:
         """Record that these tensors of the model hold the run's values."""
@@ -78,15 +81,18 @@ class Diagnostics:
     def watch_batches(self, *, is_seeded: bool) -> None:
         """Begin the check for identical batches, which a script needs if it draws them itself."""
         if self._leads:
-            self._batches = FirstBatches(self._model, is_seeded=is_seeded, may_sample=self._may_sample)
+            self._batches = FirstBatches(self._model, self._loaders, is_seeded=is_seeded, may_sample=self._may_sample)
 
     def after_batch(self) -> None:
         """Run the checks of a batch."""
         if self._batches is not None:
             self._batches.after_batch()
+        elif self._has_stepped:
+            self._loaders.close()
 
     def after_optimizer_step(self, step: int, progress: float) -> None:
         """Run the checks of an optimizer step."""
+        self._has_stepped |= step > 0
         self._optimizer(OptimizerWeights.after_step)
         self._monitor(lambda check: check.after_step(step))
         self._copies(lambda check: check.after_step(step, progress))
@@ -108,5 +114,6 @@ class Diagnostics:
         """Remove all hooks from the model."""
         self._monitor.close()
         self._copies.close()
+        self._loaders.close()
         if self._batches is not None:
             self._batches.close()

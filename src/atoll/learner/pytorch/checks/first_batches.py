@@ -3,7 +3,7 @@
 Their deltas would not show it, because they differ as soon as one learner is faster or joins later.
 
 The inputs stay hidden if the script compiles its whole step, or calls only parts of its model. Its batches are then
-taken to be its own if it has read `learner.data_seed`, or draws from the generators that Atoll has reseeded.
+taken to be its own if it has read `learner.data_seed`, or draws from the host's global generators.
 """
 
 import itertools
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.exchange.model_fragments import odd_stride
+from atoll.learner.pytorch.checks.open_loaders import OpenLoaders
 from atoll.learner.pytorch.data.fingerprint import leaves_of
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
@@ -35,11 +36,17 @@ class FirstBatches:
 
     Args:
         model: The model that the script has joined with.
+        loaders: The loaders that the script has read so far.
         is_seeded: Whether the script's data has the learner's seed.
         may_sample: Whether tensors can be read without waiting for their device.
     """
 
-    def __init__(self, model: nn.Module, *, is_seeded: bool = False, may_sample: bool = True) -> None:
+    def __init__(
+        self, model: nn.Module, loaders: OpenLoaders, *, is_seeded: bool = False, may_sample: bool = True
+    ) -> None:
+        loaders.end_first_step()
+        self._loaders = loaders
+        self._loader_checksum = 0
         self._is_seeded = is_seeded
         self._generator_states = _generator_states()
         self._batches = 0
@@ -66,6 +73,7 @@ class FirstBatches:
         self._batches += 1
         if self._batches == BATCHES:
             self._is_seeded |= _generator_states() != self._generator_states
+            self._loader_checksum = _checksum_of(self._loaders.continued)
             self.close()
 
     def _sample(self, leaf: Any) -> None:
@@ -84,6 +92,8 @@ class FirstBatches:
         """Return the value of `Report.first_batches`."""
         if self._batches < BATCHES or not all(copy.ready for copy in self._copies):
             return 0
+        if self._loader_checksum:
+            return self._loader_checksum
         samples = [*(copy.get().numpy().tobytes() for copy in self._copies), *self._host_samples]
         # If all batches look alike, the data must reach the model in another way.
         has_seen_data = len(set(samples)) > len(samples) / BATCHES and not self._has_hidden_input
@@ -92,8 +102,16 @@ class FirstBatches:
         return 0 if self._is_seeded else HIDDEN_BATCHES
 
     def close(self) -> None:
+        self._loaders.close()
         if self._hook is not None:
             self._hook.remove()
+
+
+def _checksum_of(batches: list[Any]) -> int:
+    """Return a checksum of the tensors on the host in these batches; 0 if they have none."""
+    leaves = itertools.islice(leaves_of(batches), LEAVES_MAX)
+    tensors = (leaf for leaf in leaves if type(leaf) is Tensor and leaf.layout == torch.strided and leaf.is_cpu)
+    return zlib.crc32(b"".join(sample(tensor, VALUES).numpy().tobytes() for tensor in tensors))
 
 
 def _generator_states() -> tuple[bytes, ...]:

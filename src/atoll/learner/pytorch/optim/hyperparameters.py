@@ -16,7 +16,6 @@ from atoll.learner.arguments import OptimizerTraits
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.decay import is_decoupled
 from atoll.learner.pytorch.optim.optimizers import all_innermost, unwrapped, with_hooks
-from atoll.learner.pytorch.optim.stated_values import read_stated_values
 from atoll.method.translation import UNTRANSLATED, Translation
 
 type Group = dict[str, Any]
@@ -50,7 +49,6 @@ def traits_of(optimizers: Sequence[Any]) -> OptimizerTraits:
         has_adam=any(_is_adam(optimizer, group) for optimizer, group in groups),
         scales_decay=any(_scales_decay(optimizer, group) for optimizer, group in groups),
         translation_problem=translation_problem(optimizers),
-        hyperparameters=read_stated_values(optimizers),
     )
 
 

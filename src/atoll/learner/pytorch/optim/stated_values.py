@@ -11,7 +11,7 @@ from torch import Tensor
 from atoll.common.limits import WORD_LENGTH_MAX
 from atoll.learner.pytorch.optim.config_values import hyperparameters_in, recorded_loads
 from atoll.learner.pytorch.optim.optimizers import with_hooks
-from atoll.learner.pytorch.optim.state_origin import read_origin
+from atoll.learner.pytorch.optim.state_origin import ORIGIN_KEY
 from atoll.protocol.hyperparameters import LEARNING_RATE, StatedValues, stated_values
 from atoll.protocol.validation import one_line
 
@@ -24,27 +24,48 @@ FAMILIES = re.compile("muon|adam|sgd|lion", re.IGNORECASE)
 """Sites may use different implementations of these, such as AdamW and FusedAdam."""
 
 
-def read_stated_values(optimizers: Sequence[Any]) -> StatedValues:
-    """Return the values of all groups, or none if a checkpoint has replaced those of the config."""
+def read_stated_values(
+    optimizers: Sequence[Any], scheduler: Any = None, *, may_add_groups: bool = False
+) -> StatedValues:
+    """Return the values of the optimizers' groups, or none if a checkpoint has replaced those of the config.
+
+    Args:
+        optimizers: The script's optimizers.
+        scheduler: Its scheduler, if that is DeepSpeed's. Unlike PyTorch's, it leaves no base rate in the groups.
+        may_add_groups: The script unfreezes parameters, so a resumed site may have more groups than a fresh one.
+    """
     pairs: list[tuple[str, float | str]] = []
     for optimizer in with_hooks(optimizers):
         groups = _configured_groups(optimizer)
         if groups is None:
             return ()
         pairs.append(("optimizer", _family_of(optimizer)))
-        pairs += [pair for group in groups if group["params"] for pair in _values_of(group)]
+        used_groups = [group for group in groups if group["params"]][: 1 if may_add_groups else None]
+        pairs += [pair for group in used_groups for pair in _values_of(group)]
+    if scheduler is not None:
+        pairs = [(name, value) for name, value in pairs if name != LEARNING_RATE]
+        peak_rates = getattr(scheduler, "max_lrs", None) or getattr(scheduler, "org_lrs", ())
+        pairs += [(LEARNING_RATE, rate) for rate in peak_rates]
     return stated_values(pairs)
 
 
 def _configured_groups(optimizer: Any) -> Sequence[Group] | None:
     groups: Sequence[Group] = optimizer.param_groups
-    loads = recorded_loads() or {}
-    if optimizer not in loads:
-        has_trained = optimizer.state or read_origin(groups).stage_id
-        return None if has_trained else groups
+    loads = recorded_loads()
+    may_be_loaded = loads is None or optimizer in loads
+    is_resumed = any(ORIGIN_KEY in group for group in groups) or (may_be_loaded and _has_stepped(optimizer))
+    if not is_resumed:
+        return groups
+    if loads is None or optimizer not in loads:
+        return None
     before: Sequence[Group] = loads[optimizer][0]
     is_scheduler_newer = _has_peak_rate(groups) and not _has_peak_rate(before)
     return None if is_scheduler_newer else before
+
+
+def _has_stepped(optimizer: Any) -> bool:
+    """Return whether an optimizer has the state of earlier steps. Adagrad has a state from its creation on."""
+    return any(not isinstance(state, Mapping) or _number(state.get("step")) != 0 for state in optimizer.state.values())
 
 
 def _has_peak_rate(groups: Sequence[Group]) -> bool:

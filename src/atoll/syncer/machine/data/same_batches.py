@@ -51,6 +51,7 @@ def describe_same_batches(name: str, other: str, checksum: int) -> str:
     if checksum == HIDDEN_BATCHES:
         return (
             f"learner {name} may train on the same batches as {other}: Atoll cannot see its model's inputs, and the "
-            f"script draws from no global generator; {OWN_BATCHES}. If the sites' batches differ, pass --no-verify-data"
+            f"script draws from no global generator of the CPU; {OWN_BATCHES}. If the sites' batches differ, pass "
+            "--no-verify-data"
         )
     return f"learner {name} trains on the same batches as {other}, which wastes its work; {OWN_BATCHES}"

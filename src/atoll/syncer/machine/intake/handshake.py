@@ -7,6 +7,7 @@ from atoll.storage.migrations.fabric_names import without_fabric_prefix
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.intake.recipes import OTHER_MODEL, Recipes
+from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.tensors.layout import fingerprint, first_difference
@@ -26,10 +27,13 @@ def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
 class Handshake:
     """Checks the Hello of a learner."""
 
-    def __init__(self, ctx: Context, roster: Roster, finish: Finish, recipes: Recipes, learners_max: int) -> None:
+    def __init__(
+        self, ctx: Context, roster: Roster, fleet: Fleet, finish: Finish, recipes: Recipes, learners_max: int
+    ) -> None:
         self._ctx = ctx
         self._layout = ctx.layout
         self._roster = roster
+        self._fleet = fleet
         self._finish = finish
         self._recipes = recipes
         self.learners_max = learners_max
@@ -77,6 +81,6 @@ class Handshake:
             return Refuse(RefusalKind.NAME, f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:
             return Refuse(RefusalKind.SETTINGS, f"the syncer already has {self.learners_max} learners, its limit")
-        if conflict := base_conflict(self._ctx.fleet.base, hello.base):
+        if conflict := base_conflict(self._fleet.base_for(hello.name), hello.base):
             return Refuse(RefusalKind.LAYOUT, conflict)
         return self._recipes.refusal(hello)

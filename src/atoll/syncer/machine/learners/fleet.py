@@ -46,13 +46,19 @@ class Fleet:
         self._ctx.fleet = fleet
         self._measured_tokens = fleet.batch_tokens
 
-    def record_base(self, offered: Signatures) -> None:
+    def base_for(self, name: str) -> Signatures:
+        """Return the frozen parameters that a learner must bring. Sites that left before any merge bind nobody."""
+        has_merged = any(fragment.merges for fragment in self._ctx.committed.model())
+        has_others = any(member.session.name != name and member.stream is not None for member in self._roster.present())
+        return self._ctx.fleet.base if has_merged or has_others else ()
+
+    def record_base(self, name: str, offered: Signatures) -> None:
         """Hold later sites to the frozen parameters of this one, except for those that the run exchanges."""
         if not offered:
             return
-        exchanged = {name for spec in self._ctx.layout.tensors() for name in (spec.name, *spec.aliases)}
+        exchanged = {alias for spec in self._ctx.layout.tensors() for alias in (spec.name, *spec.aliases)}
         base = tuple(signature for signature in offered if signature.name not in exchanged)
-        self._change(replace(self._ctx.fleet, base=with_new_names(self._ctx.fleet.base, base)))
+        self._change(replace(self._ctx.fleet, base=with_new_names(self.base_for(name), base)))
 
     def check_data_kind(self, name: str, counters: Counters) -> str | None:
         """Return why a learner's kind of data does not fit the run, if so. The first learner that trains sets it.
