@@ -89,7 +89,7 @@ def with_rates(*rates: float) -> Proposal:
 
 
 def test_sites__are_grouped_by_their_hyperparameters__and_the_chosen_ones_become_the_plans() -> None:
-    change = replace(change_at_half(), present=plan_of(with_rates(0.02), NO_OPTIONS))
+    change = replace(change_at_half(), present=next_plan(plan_of(FIRST, NO_OPTIONS), with_rates(0.02), NO_OPTIONS))
     candidates = change.candidates({"a": with_rates(0.005, 0.1), "b": with_rates(0.02), "c": with_rates(0.1, 0.005)})
     assert list(map(str, candidates)) == [
         "a, c: lr=0.005/0.1 instead of 0.02",
@@ -104,5 +104,8 @@ def test_unknown_hyperparameters__are_no_difference() -> None:
 
 
 def test_new_options__keep_the_hyperparameters() -> None:
-    change = replace(change_at_half(PlanOptions(sites=3)), present=plan_of(with_rates(0.02), NO_OPTIONS))
+    change = replace(
+        change_at_half(PlanOptions(sites=3)),
+        present=next_plan(plan_of(FIRST, NO_OPTIONS), with_rates(0.02), NO_OPTIONS),
+    )
     assert change.without_sites().hyperparameters == (("lr", (0.02,)),)

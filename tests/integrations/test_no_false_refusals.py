@@ -15,13 +15,14 @@ from atoll.cli.main import main
 from atoll.storage.tape.records import RefusalLine, SessionEndLine, SlotLine
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
-from tests.docs.test_tutorial import TASK, WHOLE
 from tests.support.launched_runs import pid_of
 from tests.support.paths import ROOT
 from tests.support.real_runs import lines_of
 
 EXAMPLES = ROOT / "examples"
-[README_LOOP] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), flags=re.DOTALL)
+PYTHON_BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
+[README_LOOP] = PYTHON_BLOCK.findall((ROOT / "README.md").read_text())
+TASK, _, WHOLE = PYTHON_BLOCK.findall((ROOT / "docs/guide/tutorial.md").read_text())
 FINE_TUNE = ("--model", "base", "--data", "text.txt", "--length", "16")
 SCRIPTS = {
     "README": ("readme.py",),

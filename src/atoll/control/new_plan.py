@@ -128,7 +128,8 @@ class NewPlan:
             self.given.check_keeps_recipe()
         newest = checkpoints[-1]
         position = Position(newest.plan, newest.progress, newest.tokens, newest.epochs)
-        return PlanChange(present=self.run.plan(), position=position, given=self.given, is_adopted=config.adopt == 1)
+        present = self.run.plan_in_force()
+        return PlanChange(present=present, position=position, given=self.given, is_adopted=config.adopt == 1)
 
     def _describe(self, plan: Plan) -> str:
         config = self.run.config()

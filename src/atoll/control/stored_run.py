@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from atoll.common.files.bucket import Location, poll_s
@@ -60,6 +61,11 @@ class StoredRun:
     def plan(self) -> Plan:
         """Return the present plan; NO_PLAN until a learner has joined."""
         return present_plan(self.location)
+
+    def plan_in_force(self) -> Plan:
+        """Return the present plan, with the hyperparameters to which sites are held."""
+        hyperparameters = load_past(self.tape, until_damage=True).snapshot.run_state().plan_in_force.hyperparameters
+        return replace(self.plan(), hyperparameters=hyperparameters)
 
     def ancestors(self) -> list[Checkpoint]:
         """Return the checkpoints from which the present model descends, oldest first."""

@@ -46,7 +46,6 @@ def plan_of(proposal: Proposal, options: PlanOptions, *, is_pretrained: bool = F
         sites=options.sites or 1,
         purpose=purpose if options.purpose is None else options.purpose,
         model_settings=proposal.model_settings,
-        hyperparameters=proposal.hyperparameters,
         has_owners_length=options.length != NO_LENGTH,
         has_owners_batch=options.batch_tokens > 0,
     )

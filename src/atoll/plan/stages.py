@@ -79,6 +79,7 @@ def next_plan(present: Plan, proposal: Proposal, given: PlanOptions) -> Plan:
     return replace(
         plan,
         model_settings=updated_settings(present.model_settings, proposal.model_settings),
+        hyperparameters=proposal.hyperparameters,
         has_owners_length=not is_scripts_length,
         is_confirmed=True,
     )
@@ -87,12 +88,17 @@ def next_plan(present: Plan, proposal: Proposal, given: PlanOptions) -> Plan:
 def plan_with_options(present: Plan, given: PlanOptions) -> Plan:
     """Return the plan with only the owner's options changed. Raises ConfigError."""
     length = in_tokens(present.length, present.batch_tokens)
-    proposal = Proposal(length, present.batch_tokens, present.model_settings, present.hyperparameters)
+    proposal = Proposal(length, present.batch_tokens, present.model_settings)
     plan = plan_of(proposal, present.options_with(given))
     # The run keeps its tokens, so the steps in the unchanged configs no longer give its length.
     has_other_batch = present.batch_tokens not in (0, plan.batch_tokens)
     has_owners_length = plan.has_owners_length or has_other_batch
-    return replace(plan, has_owners_length=has_owners_length, is_confirmed=present.is_confirmed)
+    return replace(
+        plan,
+        has_owners_length=has_owners_length,
+        is_confirmed=present.is_confirmed,
+        hyperparameters=present.hyperparameters,
+    )
 
 
 def describe_differences(old: Plan, new: Plan) -> Iterator[str]:

@@ -78,7 +78,7 @@ class Plan:
     model_settings: ModelSettings = ""
     """The settings that give the weights their meaning (model_settings.py)."""
     hyperparameters: StatedValues = ()
-    """The optimizer's values in the config that the plan comes from; empty if that has stated none."""
+    """The optimizer's values that the owner has confirmed. If there are none, those of `FleetLine` apply."""
     has_owners_length: bool = False
     """Whether an option has set the length, so that a script may state any other."""
     has_owners_batch: bool = False

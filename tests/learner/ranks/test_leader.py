@@ -258,7 +258,7 @@ def test_late_leases__pass_the_relays_in_the_middle_of_a_step__and_all_offsets_l
         data = ranks[number].data
         if number not in streams:
             files = Mix([corpus], data.setup.rank, data.setup.ranks, batch=35)
-            streams[number] = LeasedStream(files, files, 0, 0, data, lambda: 0.0).batches
+            streams[number] = LeasedStream(files, files, 0, 0, data, lambda: 0.0, verify=True).batches
         samples.extend(next(streams[number]))
         add_a_little(number, model)
 

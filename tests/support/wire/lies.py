@@ -80,7 +80,7 @@ def counters(steps: int, fragments: int, *, private: bool = False) -> core.Count
 def report(counted: core.Counters) -> core.Report:
     """Return a plausible report in which no field is empty."""
     link = core.LinkSpeed(10**8, 10**8, 10**6)
-    return core.Report(counted, TIMINGS, 1, (1.0, 0.5), (("lr", 0.1),), link, counted.steps / 100)
+    return core.Report(counted, TIMINGS, 1, (("lr", 0.1),), link, counted.steps / 100)
 
 
 def leave(counted: core.Counters) -> core.Leave:

@@ -6,7 +6,8 @@ import pytest
 
 from atoll.protocol.hyperparameters import stated_values
 from atoll.protocol.messages import RefusalKind, Report, Welcome
-from tests.support.syncer_bench import Bench
+from atoll.syncer.machine.events import StreamClosed
+from tests.support.syncer_bench import Bench, restarted
 
 
 def stating(**values: float):
@@ -25,10 +26,25 @@ def test_a_site_with_another_value__is_refused__also_when_it_is_alone() -> None:
     assert refusal.message.startswith("this site states lr=0.002, but the run has 0.004; correct its config")
 
 
-def test_without_values_in_the_plan__sites_are_compared_with_each_other() -> None:
+def test_without_values_in_the_plan__the_first_site_states_them() -> None:
     bench = run_with(())
     assert isinstance(bench.hello("a", hyperparameters=stating(lr=0.004)), Welcome)
-    assert "but learner a has 0.004" in bench.hello("b", hyperparameters=stating(lr=0.002)).message
+    assert "but the run has 0.004" in bench.hello("b", hyperparameters=stating(lr=0.002)).message
+
+
+@pytest.mark.parametrize("was_merged", [False, True])
+def test_a_lone_site__may_correct_its_values_only_before_its_first_merge(was_merged: bool) -> None:
+    bench = Bench()
+    bench.hello("a", hyperparameters=stating(lr=0.004))
+    bench.report("a", 0)
+    if was_merged:
+        announce = bench.announce("a", 1, 1, steps=2)
+        bench.report("a", 2)
+        bench.arrive("a", announce)
+    bench.feed(StreamClosed(bench.streams["a"]))
+    restarted(bench)
+    assert isinstance(bench.hello("a", hyperparameters=stating(lr=0.002)), Welcome) != was_merged
+    assert isinstance(bench.hello("b", hyperparameters=stating(lr=0.004)), Welcome) == was_merged
 
 
 @pytest.mark.parametrize("stated", [(), stating(lr=0.004, momentum=0.9)])

@@ -101,9 +101,12 @@ class Reopening:
         return replace(config, run_id=run_id, first_run_id=config.order_id, parent_run_id=config.run_id)
 
     def fork_plan(self) -> Plan:
-        """Return the first plan of a fork: the checkpoint's, with any later extension of that plan."""
+        """Return the first plan of a fork: the checkpoint's, with any later extension of that plan.
+
+        A fork is made to try another recipe, so its first site states the hyperparameters.
+        """
         plan = self._target.plan if self._is_other_stage else self._state.plan
-        return replace(plan, stage=self._first_generation)
+        return replace(plan, stage=self._first_generation, hyperparameters=())
 
     def fork(self) -> list[Record]:
         """Return the lines that follow the RunLine of a fork."""
@@ -136,7 +139,7 @@ class Reopening:
 
     def _stage_line(self, event: str, plan: Plan) -> StageLine:
         progress = min(1.0, self.position.progress_under(plan))
-        details = ", ".join(islice(describe_differences(self._state.plan, plan), NAMED_DIFFERENCES_MAX))
+        details = ", ".join(islice(describe_differences(self._state.plan_in_force, plan), NAMED_DIFFERENCES_MAX))
         summary = f"{event}: {details}" if details else event
         return StageLine(
             now_ns=self._now_ns,

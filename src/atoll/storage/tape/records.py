@@ -16,6 +16,7 @@ from typing import NamedTuple
 from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.base_model import Signature
 from atoll.protocol.data_messages import Piece
+from atoll.protocol.hyperparameters import StatedValues
 from atoll.protocol.messages import ContributionId, Delay, Draw, SessionId, Version
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem
@@ -178,7 +179,7 @@ class SeenNorms(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FleetLine:
-    """The run's batch, its number of sites, its kind of data, its base model or its excluded learners changed."""
+    """The run's batch, its number of sites, what its sites share, or its excluded learners changed."""
 
     now_ns: int
     batch_tokens: float = 0.0
@@ -195,6 +196,8 @@ class FleetLine:
     """The number of sites that divide the recipe's batch or its epochs; 0: the plan's."""
     base: tuple[Signature, ...] = ()
     """The frozen parameters that every site must bring. The first site that offers one decides it."""
+    hyperparameters: StatedValues = ()
+    """The values of the first site in this stage that has stated any."""
 
     @property
     def private(self) -> bool:
@@ -298,6 +301,11 @@ class RunState:
     """The line with which the present plan began, if it is not the first."""
     lr: float = 0.0
     """The newest learning rate that a script has reported."""
+
+    @property
+    def plan_in_force(self) -> Plan:
+        """The plan, with the hyperparameters to which sites are held."""
+        return replace(self.plan, hyperparameters=self.plan.hyperparameters or self.fleet.hyperparameters)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """How far a run has come, according to its tape. The syncer, the commands and the monitor all use this fold."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from atoll.protocol.config import length_in
 from atoll.protocol.plan import NO_PLAN, Plan
@@ -133,7 +133,7 @@ class Timeline:
 
     def _on_stage(self, line: StageLine) -> None:
         self.plan = line.plan
-        self.fleet = self.fleet.without_batch()
+        self.fleet = replace(self.fleet.without_batch(), hyperparameters=())
         self.progress = line.progress
         if line.earlier_tokens is not None:
             self.ended_tokens = line.earlier_tokens

@@ -452,9 +452,8 @@ class Syncer:
         """Send a learner that has connected the run's settings, and all state that it may have missed."""
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
-        member.setup.hyperparameters = hello.hyperparameters
         member.setup.recipe = hello.recipe
-        self._fleet.record_base(hello.name, hello.base)
+        self._fleet.record_setup(hello)
         self._follow_fleet(member)
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
             member.warnings.announced_changes = changes_for(self._ctx, member)

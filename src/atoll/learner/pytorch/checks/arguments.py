@@ -236,9 +236,10 @@ def check_stored_precision(model: nn.Module) -> None:
     It would round the run's updates away, and its optimizer usually rewrites it from master weights.
     """
     for name, parameter in model.named_parameters():
+        if not is_trained(parameter) or zero.is_managed(parameter):
+            continue
         local = local_of(parameter).detach()
-        is_subclass = type(local) is not Tensor
-        if is_subclass and is_trained(parameter) and not zero.is_managed(parameter) and not _keeps_values(local):
+        if type(local) is not Tensor and not _keeps_values(local):
             raise WasteError(
                 f"parameter {name!r} is a {type(local).__name__} that stores less than {local.dtype}, so it cannot "
                 "hold merged updates; freeze it, or keep it in a plain dtype and quantize only for computing"

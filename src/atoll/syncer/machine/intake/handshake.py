@@ -1,7 +1,9 @@
 """Decides who may join."""
 
 from atoll.protocol.base_model import base_conflict
+from atoll.protocol.hyperparameters import differences
 from atoll.protocol.messages import RUN_OVER, Hello, RefusalKind, Refuse, SessionId
+from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.protocol.versions import protocol_fault
 from atoll.storage.migrations.fabric_names import without_fabric_prefix
 from atoll.storage.tape.states import MemberState
@@ -13,6 +15,10 @@ from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.tensors.layout import fingerprint, first_difference
 
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
+OTHER_VALUES = (
+    f"correct its config, make that the run's with {NEW_RECIPE_COMMAND}, or allow both with "
+    "`atoll set RUN mixed-hyperparameters=on`"
+)
 
 
 def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
@@ -83,4 +89,12 @@ class Handshake:
             return Refuse(RefusalKind.SETTINGS, f"the syncer already has {self.learners_max} learners, its limit")
         if conflict := base_conflict(self._fleet.base_for(hello.name), hello.base):
             return Refuse(RefusalKind.LAYOUT, conflict)
-        return self._recipes.refusal(hello)
+        return self._recipes.refusal(hello) or self._other_hyperparameters(hello)
+
+    def _other_hyperparameters(self, hello: Hello) -> Refuse | None:
+        difference = next(differences(hello.hyperparameters, self._fleet.hyperparameters_for(hello.name)), None)
+        if difference is None or self._ctx.live_config.mixed_hyperparameters:
+            return None
+        name, own, in_run = difference
+        text = f"this site states {name}={own:.100}, but the run has {in_run:.100}; {OTHER_VALUES}"
+        return Refuse(RefusalKind.OTHER_PLAN, text)

@@ -5,7 +5,6 @@ from atoll.plan.model_settings import conflict, differences
 from atoll.plan.proposals import plan_conflict
 from atoll.plan.shares import OUTDATED_SHARE, is_share_outdated, recipe_options_of
 from atoll.plan.stages import describe_position
-from atoll.protocol import hyperparameters
 from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
 from atoll.protocol.messages import Advice, Hello, RefusalKind, Refuse
@@ -20,10 +19,6 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 
 OTHER_MODEL = "join with the model of the run, or start a new run if its first learner was wrong"
 OTHER_PLAN = f"give this site the run's config, or make its config the run's with {NEW_RECIPE_COMMAND}"
-OTHER_VALUES = (
-    f"correct its config, make that the run's with {NEW_RECIPE_COMMAND}, or allow both with "
-    "`atoll set RUN mixed-hyperparameters=on`"
-)
 
 
 class Recipes:
@@ -70,7 +65,7 @@ class Recipes:
         fault = self._checkpoint_fault(hello)
         if fault is not None:
             return Refuse(RefusalKind.CHECKPOINT, fault)
-        fault = self._plan_fault(hello) or self._hyperparameter_fault(hello)
+        fault = self._plan_fault(hello)
         if fault is not None:
             return Refuse(RefusalKind.OTHER_PLAN, fault)
         return self._conflict_with_others(hello)
@@ -88,18 +83,6 @@ class Recipes:
                 f"the run has trained all of its {plan.describe_length()}, which leaves nothing to train; give the "
                 f"config a greater total, and use {NEW_RECIPE_COMMAND}"
             )
-        return None
-
-    def _hyperparameter_fault(self, hello: Hello) -> str | None:
-        """Compare with the plan, and with the online learners, because the plan may state fewer values or none."""
-        if self._ctx.live_config.mixed_hyperparameters:
-            return None
-        others = (member for member in self._roster.present() if member.session.name != hello.name)
-        known = {"the run": self._ctx.plan.hyperparameters}
-        known |= {f"learner {member.session.name}": member.setup.hyperparameters for member in others}
-        for owner, stated in known.items():
-            for name, own, theirs in hyperparameters.differences(hello.hyperparameters, stated):
-                return f"this site states {name}={own:.100}, but {owner} has {theirs:.100}; {OTHER_VALUES}"
         return None
 
     def _conflict_with_others(self, hello: Hello) -> Refuse | None:

@@ -10,7 +10,8 @@ from dataclasses import replace
 
 from atoll.method.token_units import UNITS_FACTOR, UNITS_REMEDY, units_problem
 from atoll.protocol.base_model import Signatures, with_new_names
-from atoll.protocol.messages import Advice, Counters
+from atoll.protocol.hyperparameters import StatedValues
+from atoll.protocol.messages import Advice, Counters, Hello
 from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.records import FleetLine
 from atoll.storage.tape.states import DataKind
@@ -47,18 +48,27 @@ class Fleet:
         self._measured_tokens = fleet.batch_tokens
 
     def base_for(self, name: str) -> Signatures:
-        """Return the frozen parameters that a learner must bring. Sites that left before any merge bind nobody."""
-        has_merged = any(fragment.merges for fragment in self._ctx.committed.model())
-        has_others = any(member.session.name != name and member.stream is not None for member in self._roster.present())
-        return self._ctx.fleet.base if has_merged or has_others else ()
+        """Return the frozen parameters that a learner must bring."""
+        return self._ctx.fleet.base if self._binds(name) else ()
 
-    def record_base(self, name: str, offered: Signatures) -> None:
-        """Hold later sites to the frozen parameters of this one, except for those that the run exchanges."""
-        if not offered:
-            return
-        exchanged = {alias for spec in self._ctx.layout.tensors() for alias in (spec.name, *spec.aliases)}
-        base = tuple(signature for signature in offered if signature.name not in exchanged)
-        self._change(replace(self._ctx.fleet, base=with_new_names(self.base_for(name), base)))
+    def hyperparameters_for(self, name: str) -> StatedValues:
+        """Return the values that a learner's config must not contradict."""
+        return self._ctx.plan.hyperparameters or (self._ctx.fleet.hyperparameters if self._binds(name) else ())
+
+    def _binds(self, name: str) -> bool:
+        """Return whether earlier sites bind this one. Those that left before any merge may have been mistakes."""
+        has_merged = any(fragment.merges for fragment in self._ctx.committed.model())
+        others = (member for member in self._roster.present() if member.session.name != name)
+        return has_merged or any(member.stream is not None for member in others)
+
+    def record_setup(self, hello: Hello) -> None:
+        """Hold later sites to the base model and the hyperparameters of this one, where the run has none yet."""
+        tensors = self._ctx.layout.tensors() if hello.base else ()
+        exchanged = {name for spec in tensors for name in (spec.name, *spec.aliases)}
+        own_base = tuple(signature for signature in hello.base if signature.name not in exchanged)
+        base = with_new_names(self.base_for(hello.name), own_base)
+        hyperparameters = self.hyperparameters_for(hello.name) or hello.hyperparameters
+        self._change(replace(self._ctx.fleet, base=base, hyperparameters=hyperparameters))
 
     def check_data_kind(self, name: str, counters: Counters) -> str | None:
         """Return why a learner's kind of data does not fit the run, if so. The first learner that trains sets it.

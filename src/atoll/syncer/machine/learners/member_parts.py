@@ -11,7 +11,6 @@ from atoll.method.batch_share import SiteBatch
 from atoll.method.weighting import Work
 from atoll.plan.site_changes import SiteChanges
 from atoll.protocol.config import STEPS_MAX, RunConfig
-from atoll.protocol.hyperparameters import StatedValues
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Draw, Outcome
 from atoll.protocol.reasons import NO_REASON, Reason
@@ -201,8 +200,6 @@ class ModelSetup:
 
     weights: InitialWeights = UNKNOWN_WEIGHTS
     """Origin of the weights with which it joined."""
-    hyperparameters: StatedValues = ()
-    """The values that its Hello states."""
     model_settings: str | None = None
     """Model settings from its Hello; None until it has connected to this syncer."""
     recipe: Recipe = FIXED_RECIPE
