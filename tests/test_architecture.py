@@ -59,7 +59,7 @@ LAYERS = {
 """The groups inside the largest folders. Each may import only those before it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
-    "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing", "zlib",
+    "json", "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing", "zlib",
 }  # fmt: skip
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 IMPURE_HELPERS = {"errors.py"}
