@@ -34,7 +34,7 @@ SCRIPTS = {
     "Lightning": (EXAMPLES / "huggingface/lightning_module.py",),
     "Trainer": (EXAMPLES / "huggingface/fine_tune.py", *FINE_TUNE),
     "LoRA": (EXAMPLES / "huggingface/fine_tune.py", *FINE_TUNE, "--lora", "2"),
-    "own batches": (EXAMPLES / "language_model/train.py", "--data", "text.txt", "--batch", "2", "--length", "16"),
+    "own batches": (EXAMPLES / "language_model/train.py", "--data", "long.txt", "--batch", "2", "--length", "16"),
     "own files": (EXAMPLES / "language_model/pretrain.py", "data", "--batch-tokens", "512", "--micro-rows", "1"),
 }
 WITH_CONTRACT = ("olmo_core", "pretraining", "clusters")
@@ -53,6 +53,7 @@ def test_every_example_that_trains__is_listed() -> None:
 def test_two_sites_and_a_restart__get_no_refusal(name: str, start_atoll, tmp_path: Path) -> None:
     for file, text in {"readme.py": README_LOOP, "tutorial.py": WHOLE, "task.py": TASK}.items():
         (tmp_path / file).write_text(text)
+    (tmp_path / "long.txt").write_text((ROOT / "README.md").read_text())
     (tmp_path / "data").mkdir()
     for number in range(40):
         (tmp_path / f"data/shard_{number:04}.bin").write_bytes(bytes(range(number, number + 129)) * 200)

@@ -219,6 +219,15 @@ def test_each_optimizer__needs_its_scheduler_followed__unless_the_script_declare
     schedules_of(first, second, own_schedule=True).after_step()
 
 
+def test_a_scheduler_that_the_script_has_dropped__stops_nothing__and_hides_no_later_one() -> None:
+    schedules = schedules_of(optimizer := sgd())
+    lr.StepLR(optimizer, 9)
+    schedules.after_step()
+    _later = lr.StepLR(optimizer, 9)
+    with pytest.raises(WasteError, match="does not follow the run"):
+        schedules.after_step()
+
+
 def test_the_scheduler_of_a_deepspeed_engine__must_follow_too() -> None:
     scheduler = type("WarmupLR", (), {"__module__": "deepspeed.runtime.lr_schedules", "optimizer": sgd()})()
     with pytest.raises(WasteError, match="does not follow the run"):

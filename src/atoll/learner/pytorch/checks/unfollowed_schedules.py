@@ -1,12 +1,13 @@
 """Stops a site whose learning rate would count its own steps, and so be wrong after a late start or a restart."""
 
 import functools
+import gc
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from torch import Tensor
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.errors import WasteError
 from atoll.learner.pytorch.optim.optimizers import all_innermost
@@ -52,11 +53,14 @@ class UnfollowedSchedules:
     def check(self) -> None:
         """Raise WasteError if a schedule does not follow the run. A script can create one before any step."""
         for optimizer in self._scheduled_optimizers():
-            if not _innermost_ids(optimizer) <= self._followed_ids:
+            if _innermost_ids(optimizer) <= self._followed_ids:
+                continue
+            if optimizer is self._engine_optimizer or not _has_stale_mark(optimizer):
                 raise WasteError(
                     f"the scheduler of {type(optimizer).__name__} does not follow the run; pass it to atoll.join as "
-                    f"scheduler=, or to learner.follow; if it reads learner.progress or never steps, {DECLARE}"
+                    f"scheduler=, or to learner.follow; if it reads learner.progress, {DECLARE}"
                 )
+            del optimizer.step  # The next scheduler marks it again.
         for group, rate in self._rates:
             if _rate_of(group) != rate:
                 raise WasteError(
@@ -79,6 +83,23 @@ def _layers_of(optimizer: Any) -> Iterator[Any]:
         optimizer = optimizer.optimizer
         yield optimizer
     yield from (inner for inner in all_innermost([optimizer]) if inner is not optimizer)
+
+
+def _has_stale_mark(optimizer: Any) -> bool:
+    """Return whether it is certain that the script has dropped the optimizer's schedulers, as after a search for rates.
+
+    This visits all objects, so it must not run at every step.
+    """
+    is_only_wrapper = getattr(vars(optimizer).get("step"), "__wrapped__", None) is type(optimizer).step
+    if not is_only_wrapper:
+        return False
+    gc.collect()
+    objects = gc.get_objects()
+    if not any(thing is optimizer for thing in objects):  # `gc.freeze` has hidden it, and maybe its scheduler.
+        return False
+    schedulers = (thing for thing in objects if issubclass(type(thing), LRScheduler))
+    counting = (scheduler for scheduler in schedulers if not isinstance(scheduler, ReduceLROnPlateau))
+    return not any(getattr(scheduler, "optimizer", None) is optimizer for scheduler in counting)
 
 
 def _innermost_ids(optimizer: Any) -> set[int]:
