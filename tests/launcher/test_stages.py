@@ -105,7 +105,7 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
         with open_weights(tmp_path / run / "model/model.safetensors") as weights:
             assert weights.metadata["settings"] == "longer-context"
     assert "400 steps of 16 tokens instead of 800 steps of 8 tokens" in console
-    assert "the config's highest learning rate was 0.01" in console
+    assert "the schedule's highest learning rate was 0.01" in console
 
 
 @pytest.mark.slow

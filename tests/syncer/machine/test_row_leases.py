@@ -309,7 +309,7 @@ def test_a_restart_or_a_replacement__with_other_data__waits_for_the_owner(new_na
     bench.join(new_name)
     assert is_refused(bench, new_name, "new")
     assert answer_to(bench, new_name).awaits_owner
-    assert f"--new-recipe` with --from-site {new_name}" in answer_to(bench, new_name).fault
+    assert f"--new-recipe --from-site {new_name}`" in answer_to(bench, new_name).fault
     leave(bench, new_name, 0)
     confirm_data(bench, new_name)
     for name, content, expected in [(new_name, "new", False), ("further", "new", False), ("stale", "old", True)]:

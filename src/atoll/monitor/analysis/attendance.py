@@ -189,7 +189,8 @@ def find_absent_data(view: RunView) -> Iterator[Finding]:
             # If all others have restarted since, the user has changed the run's data.
             last_slot = sessions[name].outcomes.last_merged_slot
             has_witness = any(sessions[other].ready_since_slot < last_slot for other in remaining)
-            is_missing = has_witness and bool(sessions[name].sources - read_sources)
+            is_of_this_plan = not view.stages or last_slot > view.stages[-1].slot
+            is_missing = is_of_this_plan and has_witness and bool(sessions[name].sources - read_sources)
         if is_missing:
             yield _describe_absent_data(view, name)
 

@@ -3,7 +3,7 @@
 from collections.abc import Generator, Iterable, Iterator, Sized
 from typing import Self, cast
 
-from atoll.errors import ConfigError
+from atoll.errors import WasteError
 
 UNKNOWN_PASS_BATCHES = 10_000
 """Batches without a step after which a loader of unknown length is refused."""
@@ -42,9 +42,9 @@ def check_is_training(unstepped_batches: int, pass_length: int, accumulation: in
         raise pass_without_step(unstepped_batches)
 
 
-def pass_without_step(batches: int) -> ConfigError:
+def pass_without_step(batches: int) -> WasteError:
     """Return the error for a script that has drawn this many batches in a row without training on them."""
-    return ConfigError(
+    return WasteError(
         f"the script drew {batches:,} batches from learner.batches without calling learner.step; for validation, loop "
         "over the loader directly, and if one step needs that many, pass accumulation="
     )

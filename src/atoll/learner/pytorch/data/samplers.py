@@ -105,7 +105,8 @@ def _check_ranks(loader: Any, ranks: int, rank: int | None = None) -> None:
             own_place = "" if rank is None else f", and this is rank {rank}"
             raise ConfigError(
                 f"the loader's {type(sampler).__name__} reads part {part} of {parts}, but Atoll counts {ranks} ranks "
-                f"with different batches{own_place}; pass the sampler's ranks to atoll.join as data_group="
+                f"with different batches{own_place}; correct the sampler, or if ranks share their batches, "
+                "pass the sampler's ranks to atoll.join as data_group="
             )
 
 

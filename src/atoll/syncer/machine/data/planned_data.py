@@ -8,7 +8,6 @@ import math
 from collections.abc import Iterable, Sequence
 
 from atoll.protocol.data_messages import SOURCES_MAX, UNREADABLE_MAX, WAIVER, DataSet, Source, names_in
-from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.data_state import CatalogEntry, DataPlan, PlannedSource
 from atoll.storage.tape.records import DataPlanLine, SourceLine
 from atoll.syncer.machine.context import Context
@@ -48,7 +47,7 @@ class PlannedData:
             else:
                 mismatch = self._mismatch(name, source)
             if mismatch is not None:
-                return f"{mismatch}. To make its data the run's, use {NEW_RECIPE_COMMAND} with --from-site {name}"
+                return f"{mismatch}. To make its data the run's, use `atoll resume RUN --new-recipe --from-site {name}`"
         return None
 
     def accept(self, sources: Iterable[OwnFiles], *, replaces_plan: bool) -> None:

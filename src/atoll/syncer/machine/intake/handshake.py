@@ -3,7 +3,6 @@
 from atoll.protocol.base_model import base_conflict
 from atoll.protocol.hyperparameters import differences
 from atoll.protocol.messages import RUN_OVER, Hello, RefusalKind, Refuse, SessionId
-from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.protocol.versions import protocol_fault
 from atoll.storage.migrations.fabric_names import without_fabric_prefix
 from atoll.storage.tape.states import MemberState
@@ -16,8 +15,8 @@ from atoll.tensors.layout import fingerprint, first_difference
 
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
 OTHER_VALUES = (
-    f"correct its config, make that the run's with {NEW_RECIPE_COMMAND}, or allow both with "
-    "`atoll set RUN mixed-hyperparameters=on`"
+    "correct its config, make that the run's with `atoll resume RUN --new-recipe --from-site {site}`, or allow both "
+    "with `atoll set RUN mixed-hyperparameters=on`"
 )
 
 
@@ -96,5 +95,7 @@ class Handshake:
         if difference is None or self._ctx.live_config.mixed_hyperparameters:
             return None
         name, own, in_run = difference
-        text = f"this site states {name}={own:.100}, but the run has {in_run:.100}; {OTHER_VALUES}"
+        text = (
+            f"this site states {name}={own:.100}, but the run has {in_run:.100}; {OTHER_VALUES.format(site=hello.name)}"
+        )
         return Refuse(RefusalKind.OTHER_PLAN, text)

@@ -162,6 +162,6 @@ class Recipes:
         if before and not self._is_lr_announced:
             self._is_lr_announced = True
             present = "still is" if f"{lr:.3g}" == f"{before:.3g}" else f"is {lr:.3g} now"
-            text = f"the config's highest learning rate was {before:.3g} under the last recipe, and {present}"
+            text = f"the schedule's highest learning rate was {before:.3g} under the last recipe, and {present}"
             self._ctx.notice(text)
             self._ctx.send(member.stream, Advice(text))
