@@ -31,6 +31,9 @@ UNTESTED = (
 )
 """Modes that Atoll refuses, because they are not tested with it."""
 
+HYPERPARAMETERS = "lr min_lr weight_decay adam_beta1 adam_beta2 adam_eps"
+"""The values of the optimizer that belong to the plan."""
+
 FIELDS = {
     "megatron.training.config.container:PretrainConfigContainer": (
         "train validation model optimizer scheduler data ddp logger checkpoint"
@@ -53,6 +56,6 @@ FIELDS = {
         f"microbatch_group_size_per_vp_stage {_UNTESTED_LAYERS} {_COMMON_LAYER_SETTINGS}"
     ),
     "megatron.core.transformer:MLATransformerConfig": _LATENT_ATTENTION_SETTINGS,
-    "megatron.core.optimizer:OptimizerConfig": f"optimizer {_UNTESTED_OPTIMIZER}",
+    "megatron.core.optimizer:OptimizerConfig": f"optimizer {HYPERPARAMETERS} {_UNTESTED_OPTIMIZER}",
     "megatron.core.distributed:DistributedDataParallelConfig": _UNTESTED_DDP,
 }

@@ -20,7 +20,7 @@ from atoll import JoinOptions
 from atoll.integrations.megatron.batch import MegatronBatch
 from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.edited_rates import allow_edited_rates
-from atoll.integrations.megatron.fields import LAYER_SETTINGS, MODEL_SETTINGS, UNTESTED
+from atoll.integrations.megatron.fields import HYPERPARAMETERS, LAYER_SETTINGS, MODEL_SETTINGS, UNTESTED
 from atoll.integrations.megatron.master_check import check_masters_reach_model
 from atoll.integrations.megatron.pipeline_stages import share_batches
 from atoll.integrations.megatron.shards import declare_shards
@@ -256,6 +256,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
 
     def _join(self, chunks: Any, optimizers: list[Any], data_group: Any) -> Any:
         model = self._config.model
+        values = {name: getattr(self._config.optimizer, name) for name in HYPERPARAMETERS.split()}
+        hyperparameters = {name: value for name, value in values.items() if value is not None}
         return self._job.join(
             chunks,
             optimizers,
@@ -265,7 +267,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             tokenizer=get_tokenizer(),
             folder=self._config.checkpoint.save,
             data_group=data_group,
-            options=JoinOptions(loss_scaling=model.transformer.fp16),
+            options=JoinOptions(loss_scaling=model.transformer.fp16, hyperparameters=hyperparameters),
         )
 
     def _open_iterators(self, files: Any, chunks: int) -> Any:

@@ -67,14 +67,15 @@ def test_a_schedule__changes_no_value(kind: type) -> None:
     assert stated_at(0) == stated_at(4)
 
 
-def test_a_scheduler_that_is_built_after_the_load__hides_the_config(monkeypatch) -> None:
+def test_values_that_are_set_after_the_load__are_unknown(monkeypatch) -> None:
     optimizer = optimizer_with()
     before = [dict(group) for group in optimizer.param_groups]
     monkeypatch.setattr(torch.optim.Optimizer, "_atoll_loads", {optimizer: (before, before)}, raising=False)
     OneCycleLR(optimizer, 0.25, total_steps=10)
     assert stated(optimizer)["lr"] == (0.25,), "Accelerate lets each fresh optimizer load its own state"
     train(optimizer)
-    assert stated(optimizer) == {}
+    optimizer.param_groups[0]["weight_decay"] = float("0.01")
+    assert stated(optimizer).keys() == {"optimizer", "eps", "decoupled_weight_decay"}
 
 
 def test_a_state_that_no_checkpoint_has_brought__hides_nothing(monkeypatch) -> None:

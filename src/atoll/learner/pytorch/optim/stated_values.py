@@ -58,18 +58,23 @@ def _configured_groups(optimizer: Any) -> Sequence[Group] | None:
         return groups
     if loads is None or optimizer not in loads:
         return None
-    before: Sequence[Group] = loads[optimizer][0]
-    is_scheduler_newer = _has_peak_rate(groups) and not _has_peak_rate(before)
-    return None if is_scheduler_newer else before
+    before, loaded = loads[optimizer]
+    late_keys = {key for group, old in zip(groups, loaded or (), strict=False) for key in _keys_set_since(old, group)}
+    return [{key: value for key, value in group.items() if key not in late_keys} for group in before]
+
+
+def _keys_set_since(loaded: Group, present: Group) -> Iterator[str]:
+    """Yield the keys that the script has set since its load. They may hold the config's values, or a schedule's."""
+    # Values are compared by identity, because the script may have set an equal one.
+    keys = {key for key, value in hyperparameters_in(present).items() if value is not loaded.get(key)}
+    yield from keys.difference(BASE_RATE_KEYS)
+    if next((key for key in BASE_RATE_KEYS if key in present), None) in keys:
+        yield from BASE_RATE_KEYS
 
 
 def _has_stepped(optimizer: Any) -> bool:
     """Return whether an optimizer has the state of earlier steps. Adagrad has a state from its creation on."""
     return any(not isinstance(state, Mapping) or _number(state.get("step")) != 0 for state in optimizer.state.values())
-
-
-def _has_peak_rate(groups: Sequence[Group]) -> bool:
-    return any("max_lr" in group for group in groups)
 
 
 def _family_of(optimizer: Any) -> str:
