@@ -26,6 +26,7 @@ model = torch.nn.Linear(2, 2)
 optimizer = torch.optim.SGD(model.parameters())
 {before}
 while True:
+    model(torch.rand(2))
     optimizer.step()
     time.sleep(0.01)
     {after}

@@ -3,7 +3,7 @@
 from typing import assert_never
 
 from atoll.protocol.data_messages import DataRequest
-from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report
+from atoll.protocol.messages import HIDDEN_BATCHES, Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
@@ -194,7 +194,8 @@ class TrainingMessages:
         """Return whether a learner has batches of its own. If not, end its session."""
         original = self._same_batches.find_original(member, report)
         if original is not None:
-            reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}")
+            doubt = ", as far as Atoll can see" if report.first_batches == HIDDEN_BATCHES else ""
+            reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}{doubt}")
             text = describe_same_batches(member.session.name, f"learner {original}", report.first_batches)
             self._refuse_data(member, reason, text)
         return original is None
