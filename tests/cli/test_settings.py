@@ -61,6 +61,17 @@ def test_the_launcher__passes_every_kind_of_option_to_its_syncer() -> None:
     assert RunOptions(**{field.name: getattr(received, field.name) for field in fields(RunOptions)}) == given
 
 
+@pytest.mark.parametrize(
+    "field",
+    [it for it in fields(RunOptions) if it.metadata.get("setting") and it.metadata["choices"]],
+    ids=lambda it: it.name,
+)
+def test_every_choice_of_a_setting__reaches_the_syncer_of_atoll_run(field) -> None:
+    for choice in field.metadata["choices"]:
+        given = parse(SyncerCommand, "syncer", ["--run", "run", "--set", f"{field.name}={choice}"])
+        assert parse(SyncerCommand, "syncer", ["--run", "run", *syncer_arguments(given)]) == given
+
+
 def test_help_all__lists_every_setting(capsys) -> None:
     assert main(["run", "--help-all"]) == 0
     section = capsys.readouterr().out.partition("Settings for --set:")[2]

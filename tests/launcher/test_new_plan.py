@@ -31,6 +31,7 @@ from tests.support.tapes import tape_lines
 FIRST = "400 16"
 DOUBLED = "200 32"
 CHANGE = "200 steps of 32 tokens instead of 400 steps of 16 tokens"
+LOWER_VALUES = "lr=0.005 instead of 0.02, weight_decay=0.005 instead of 0.02"
 NEW_RECIPE = ("resume", "run", "--new-recipe")
 
 
@@ -149,7 +150,7 @@ def test_a_site_with_an_old_learning_rate__is_shown_before_the_commit(start_sync
     wait_for(lambda: list(Path("a").rglob("state")), "a checkpoint with the old rate")
     Path("a.config").write_text(f"{FIRST} 0.005")
     refusal = output_of(start_atoll(*NEW_RECIPE, "--yes"), code=2)
-    assert "  a: lr=0.005 instead of 0.02\n  b: the same length" in refusal
+    assert f"  a: {LOWER_VALUES}\n  b: the same length" in refusal
     assert "the sites disagree" in refusal
     assert "The plan is unchanged" in refusal
 
@@ -157,7 +158,7 @@ def test_a_site_with_an_old_learning_rate__is_shown_before_the_commit(start_sync
     refusal = "this site states lr=0.005, but the run has 0.02"
     wait_for(lambda: refusal in str(tape_lines(Path("run"), "refusalline")), "the refusal of a")
     Path("b.config").write_text(f"{FIRST} 0.005")
-    assert "  a, b: lr=0.005 instead of 0.02\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
+    assert f"  a, b: {LOWER_VALUES}\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
 
 
 @pytest.mark.slow
@@ -175,7 +176,7 @@ def test_a_recipe_in_flags__changes_after_a_restart_with_new_flags(start_atoll, 
     first.communicate(timeout=150)
     second = start_site(edited)
     wait_for(StoredRun(Path("run")).has_syncer, "the syncer", of=second)
-    assert "  l1: 0.005\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
+    assert f"{LOWER_VALUES}\n" in output_of(start_atoll(*NEW_RECIPE, "--yes"))
     Path("hold").unlink()
     output_of(second)
     last = steps_in(Path("a"))[-1]

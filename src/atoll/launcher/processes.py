@@ -107,7 +107,9 @@ def syncer_arguments(options: RunOptions, kind: type[RunOptions] = RunOptions) -
             continue
         name = dashed(field.name)
         if is_setting(field):
-            yield from ("--set", f"{name}={value}")
+            choices = field.metadata["choices"]
+            word = choices[value] if choices and isinstance(value, int) else value
+            yield from ("--set", f"{name}={word}")
         elif value is True:
             yield f"--{name}"
         else:
