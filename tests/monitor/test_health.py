@@ -23,7 +23,7 @@ from atoll.protocol.messages import WASTED, Announce
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.directory.terms import STANDBY_FILE, announce_takeover, announce_waiting, read_standby
-from atoll.storage.tape.records import LeaseLine, MemberLine, NoticeLine, ProblemsLine, RefusalLine
+from atoll.storage.tape.records import LeaseLine, MemberLine, NoticeLine, ProblemsLine, RefusalLine, StageLine
 from atoll.syncer.machine.events import SettingsRequested, ShardSilence, SiteLockedOut
 from atoll.syncer.serving.refusal_log import RECENT_MAX, RefusalLog
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -91,6 +91,8 @@ def test_a_shared_source__that_only_the_departed_site_has_read() -> None:
     other_piece = lease.leases[0][0]._replace(source=2)
     view.feed(replace(lease, now_ns=view.last_ns, leases=((other_piece,),)))
     assert problems(view) == {"warning absent l1"}
+    view.stages.append(StageLine(slot=view.progress.closed_slot))
+    assert problems(view) == set(), "the owner has changed the plan since"
 
 
 @pytest.mark.parametrize(("newcomer", "left"), [("spot", set()), ("new@other", {"critical absent l1"})])

@@ -171,20 +171,27 @@ def _how_to_return(view: RunView, name: str) -> str:
 
 
 def find_absent_data(view: RunView) -> Iterator[Finding]:
-    """Report the learners that have left with their private data, while the run has trained on."""
-    if not view.fleet.private:
-        return
+    """Report the learners that have left with data that no other learner reads, while the run has trained on."""
     sessions = view.newest_sessions()
     left_times_ns = {name: _left_ns(view, name) for name in sessions if name in view.history.spans}
     remaining = [name for name, left_ns in left_times_ns.items() if left_ns is None]
+    read_sources = {source for name in remaining for source in sessions[name].sources}
     successors = _find_successors(view)
     for name, left_ns in left_times_ns.items():
         if left_ns is None or not remaining or not view.merges.contributions_by_learner[name]:
             continue
         if view.lifecycle.drain_ns is not None and left_ns >= view.lifecycle.drain_ns:
             continue
-        # Only a site's own ticket shows that a new learner has the same data.
-        if name not in successors or site_of_name(name) == OWNER:
+        if view.fleet.private:
+            # Only a site's own ticket shows that a new learner has the same data.
+            is_missing = name not in successors or site_of_name(name) == OWNER
+        else:
+            # If all others have restarted since, the user has changed the run's data.
+            last_slot = sessions[name].outcomes.last_merged_slot
+            has_witness = any(sessions[other].ready_since_slot < last_slot for other in remaining)
+            is_of_this_plan = not view.stages or last_slot > view.stages[-1].slot
+            is_missing = is_of_this_plan and has_witness and bool(sessions[name].sources - read_sources)
+        if is_missing:
             yield _describe_absent_data(view, name)
 
 
