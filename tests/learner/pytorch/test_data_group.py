@@ -127,7 +127,7 @@ def share_as(loader: DataLoader, rank: int, ranks: int) -> None:
     ],
 )
 def test_a_sampler_that_contradicts_the_ranks__is_refused__in_a_run_and_alone(loader: DataLoader) -> None:
-    words = r"reads part \d of \d, but Atoll counts 4 ranks with different batches.*; pass .* data_group="
+    words = r"reads part \d of \d, but Atoll counts 4 ranks with different batches.*; correct .* data_group="
     with pytest.raises(ConfigError, match=words):
         share_as(loader, 3, 4)
     with pytest.raises(ConfigError, match=words), divided_among_ranks(loader, 3, 4):
