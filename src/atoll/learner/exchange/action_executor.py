@@ -53,6 +53,11 @@ CONSTANTS_FRAGMENT = 0
 """The fragment with whose contributions they travel."""
 
 
+def no_constants() -> tuple[ConstantPart, ...]:
+    """The `PendingConstants` of a capture without integer tensors."""
+    return ()
+
+
 class CopyQueue:
     """Copies that end in the order in which they began."""
 
@@ -106,9 +111,9 @@ class ActionExecutor:
         timers: Timers,
         *,
         async_copies: bool,
-        read_constants: Callable[[], PendingConstants] = lambda: tuple,
+        read_constants: Callable[[], PendingConstants] = lambda: no_constants,
     ) -> None:
-        self.changed_constants: PendingConstants = tuple
+        self.changed_constants: PendingConstants = no_constants
         """Returns them as they were at the newest capture of CONSTANTS_FRAGMENT."""
         self._read_constants = read_constants
         self.async_copies = async_copies

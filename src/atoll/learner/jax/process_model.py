@@ -9,7 +9,7 @@ from jax.experimental import multihost_utils
 
 from atoll.common.host.jax_hosts import find_jax_hosts
 from atoll.learner.arguments import SCRIPT_OPTIMIZER, JoinArguments
-from atoll.learner.exchange.action_executor import PendingConstants, PendingCopy
+from atoll.learner.exchange.action_executor import PendingConstants, PendingCopy, no_constants
 from atoll.learner.exchange.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
@@ -60,7 +60,7 @@ class ProcessModel:
         return self._fragments.begin(action)
 
     def read_constants(self) -> PendingConstants:
-        return tuple
+        return no_constants
 
     def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
         samples = [self.backend.sample(key, count) for key in keys]

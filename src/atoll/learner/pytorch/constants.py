@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from atoll.errors import LayoutError
-from atoll.learner.exchange.action_executor import PendingConstants
+from atoll.learner.exchange.action_executor import PendingConstants, no_constants
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.protocol.messages import ConstantPart
 
@@ -38,15 +38,19 @@ class Constants:
     def read_changes(self) -> PendingConstants:
         """Start copying the present values to the host."""
         # A buffer whose size has changed, as a cache's does, no longer has a place in the run's model.
-        held = [each for each in self._held if _size_bytes(self._tensors.get(each.local)) == len(each.part.value)]
+        held = list(filter(self._has_kept_size, self._held))
         if not held:
-            return tuple
-        flat = [self._tensors[each.local].contiguous().view(-1).view(torch.uint8) for each in held]
+            return no_constants
+        flat = [self._tensors[local].contiguous().view(-1).view(torch.uint8) for local, _ in held]
         copy = AsyncHostCopy(torch.cat([values.to(flat[0].device, non_blocking=flat[0].is_cuda) for values in flat]))
         return lambda: self._changes(held, copy.get().numpy().tobytes())
 
+    def _has_kept_size(self, constant: HeldConstant) -> bool:
+        tensor = self._tensors.get(constant.local)
+        return tensor is not None and tensor.nbytes == len(constant.part.value)
+
     def _changes(self, held: Sequence[HeldConstant], data: bytes) -> tuple[ConstantPart, ...]:
-        starts = accumulate((len(each.part.value) for each in held), initial=0)
+        starts = accumulate((len(part.value) for _, part in held), initial=0)
         changes = []
         for (local, first), start in zip(held, starts, strict=False):
             value = data[start : start + len(first.value)]
@@ -55,7 +59,3 @@ class Constants:
             if local in self._changed:
                 changes.append(first._replace(value=value))
         return tuple(changes)
-
-
-def _size_bytes(tensor: Tensor | None) -> int:
-    return 0 if tensor is None else tensor.nbytes

@@ -5,7 +5,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from atoll.errors import RunError
-from atoll.learner.exchange.action_executor import CONSTANTS_FRAGMENT, ActionExecutor, PendingConstants, PendingCopy
+from atoll.learner.exchange.action_executor import (
+    CONSTANTS_FRAGMENT,
+    ActionExecutor,
+    PendingConstants,
+    PendingCopy,
+    no_constants,
+)
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.machine.events import Capture, ModelAction
 from atoll.learner.ranks.messages import CaptureStored, EndUpdates, ReplicaSamples, Turn
@@ -98,7 +104,7 @@ class RankExecutor(ActionExecutor):
     def _start_capture(self, order: Capture) -> None:
         with self._timers.timed("capture"):
             has_constants = order.announce.fragment == CONSTANTS_FRAGMENT
-            get_constants = self._read_constants() if has_constants else tuple
+            get_constants = self._read_constants() if has_constants else no_constants
             copy = self._begin(order)
             get_samples = self.sampler.take(order.announce.fragment)
         self.captures.end(self.captures.ready)

@@ -36,7 +36,7 @@ class Batches[Batch](Iterator[Batch]):
 
 
 def check_is_training(unstepped_batches: int, pass_length: int, accumulation: int) -> None:
-    """Raise ConfigError after a whole pass without a step. A short loader may still fill the micro-batches of one."""
+    """Raise WasteError after a whole pass without a step. A short loader may still fill the micro-batches of one."""
     limit = max(pass_length or UNKNOWN_PASS_BATCHES, accumulation + PREFETCHED_BATCHES + 1)
     if unstepped_batches >= limit:
         raise pass_without_step(unstepped_batches)

@@ -93,7 +93,7 @@ class TrainingMessages:
         if has_usable_data:
             self._count_steps(member, report)
             self._write_report(member, report)
-            self._record_setup(member, report)
+            self._record_rate_and_notes(member, report)
             self._announce_changes(member)
             round_ns = self._ctx.config.fragments * self._slots.interval_ns
             review_site_network(self._ctx, member, report.site_network, round_ns)
@@ -146,7 +146,7 @@ class TrainingMessages:
         if report.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(report.metrics)))
 
-    def _record_setup(self, member: Member, report: Report) -> None:
+    def _record_rate_and_notes(self, member: Member, report: Report) -> None:
         """Record the learner's rate and the kind of its batches, and show its warnings."""
         if report.lr:
             member.setup.lr = report.lr

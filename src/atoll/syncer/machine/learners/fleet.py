@@ -49,13 +49,15 @@ class Fleet:
 
     def base_for(self, name: str) -> Signatures:
         """Return the frozen parameters that a learner must bring."""
-        return self._ctx.fleet.base if self._binds(name) else ()
+        return self._ctx.fleet.base if self._is_bound_by_earlier_sites(name) else ()
 
     def hyperparameters_for(self, name: str) -> StatedValues:
         """Return the values that a learner's config must not contradict."""
-        return self._ctx.plan.hyperparameters or (self._ctx.fleet.hyperparameters if self._binds(name) else ())
+        return self._ctx.plan.hyperparameters or (
+            self._ctx.fleet.hyperparameters if self._is_bound_by_earlier_sites(name) else ()
+        )
 
-    def _binds(self, name: str) -> bool:
+    def _is_bound_by_earlier_sites(self, name: str) -> bool:
         """Return whether earlier sites bind this one. Those that left before any merge may have been mistakes."""
         has_merged = any(fragment.merges for fragment in self._ctx.committed.model())
         others = (member for member in self._roster.present() if member.session.name != name)
