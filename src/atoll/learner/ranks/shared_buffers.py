@@ -16,6 +16,7 @@ replaces an anchor only during an update, which all secondaries have asked for, 
 import contextlib
 import mmap
 import os
+import weakref
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 
@@ -89,18 +90,18 @@ class ReplicaLinks:
     def __init__(self, links: Mapping[int, RankSocket], descriptor: int) -> None:
         self.descriptor = descriptor
         self._links = links
+        # This runs only once, even if two threads call it. A second close could hit another thread's new file.
+        self._close_file = weakref.finalize(self, os.close, descriptor)
 
     @property
     def is_closed(self) -> bool:
         """Whether this rank has left its learner."""
-        return self.descriptor < 0
+        return not self._close_file.alive
 
     def close(self) -> None:
         """End all waits on both sides. The memory lasts while it is mapped. May be called repeatedly."""
         self._close_links()
-        if not self.is_closed:
-            os.close(self.descriptor)
-            self.descriptor = -1
+        self._close_file()
 
     def _close_links(self) -> None:
         for link in self._links.values():
