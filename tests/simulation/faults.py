@@ -32,6 +32,7 @@ from simulator.links import Bulk, Line, Rate
 from simulator.specs import MS, S
 from simulator.standbys import OPERATOR_NS, SimStandbys
 from tests.simulation.checkers.healing import Healing
+from tests.simulation.checkers.spending import check_pause, check_spending
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.random_plans import LOSSES, STAGES
@@ -119,6 +120,8 @@ class FaultWorld(World):
             self._healing.check()
         if self.syncer.alive:  # otherwise it died while it recorded the run's end
             self.checkers.check_end()
+        if self.plan.outages_only:
+            check_spending(self)
         self.coverage.ended(self)
 
     # ------------------------------------------------------------ what chance may spoil
@@ -265,9 +268,14 @@ class FaultWorld(World):
                 return True
             case "operator pauses":
                 syncer.pause()
-                self._for(fault, syncer.resume)
+                self._for(fault, self._resume)
                 return True
         return self._strike_checkpoint(fault)
+
+    def _resume(self) -> None:
+        if self.plan.outages_only and not self.syncer.over:
+            check_pause(self)
+        self.syncer.resume()
 
     def _strike_checkpoint(self, fault: Fault) -> bool:
         syncer = self.syncer

@@ -136,6 +136,8 @@ class Plan:
     """Share of contributions that arrive damaged, not finite or huge."""
     norms_rise: float = 0.0
     """Factor applied to all norms in the second half of the run; 0: none."""
+    outages_only: bool = False
+    """Links are good, and one outage or pause ends before the next begins. Then checkers/spending.py applies."""
     merge_ns: int = 2 * MS
     commit_ns: int = 1 * MS
     learners_max: int = 0

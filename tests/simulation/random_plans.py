@@ -37,6 +37,10 @@ STAGE_SEEDS = range(700_000, 800_000)
 STAGED = 0.25
 STAGED_FROM = 1_798_950_000
 """Seeds whose plans change their recipe or fork, amid crashes; and their share from this seed on."""
+SPENDING_SEEDS = range(800_000, 900_000)
+SPENDING = 0.1
+SPENDING_FROM = 1_799_500_000
+"""Seeds whose plans have only outages and pauses, which must keep the budget; and their share from this seed on."""
 DRAWN_APART = ("shard dies", "syncer dies", "set", "disagrees", "operator pauses", *LOSSES, *STAGES)
 ANYWHERE = tuple(kind for kind in FAULTS if kind not in DRAWN_APART)
 """Faults that can happen in every run."""
@@ -68,6 +72,8 @@ CALM = 0.2
 
 def draw(seed: int) -> Plan:
     """Everything, from the seed."""
+    if seed in SPENDING_SEEDS or (seed >= SPENDING_FROM and random.Random(f"spending/{seed}").random() < SPENDING):
+        return _spending(random.Random(seed), seed)
     plan = _draw(seed)
     chance = random.Random(f"standbys/{seed}")
     if plan.settings.get("epochs"):
@@ -89,6 +95,42 @@ def draw(seed: int) -> Plan:
         plan = replace(plan, settings=plan.settings | {"stretch_max": 64})
     return replace(
         plan, standbys=2, faults=(*plan.faults, *sigterms, pause), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns
+    )
+
+
+def _spending(chance: random.Random, seed: int) -> Plan:
+    """Unequal sites meet a pause or an outage, and then an outage in which some die. It often outlasts the budget."""
+    steps = chance.randint(300, 500)
+    count = chance.randint(2, 4)
+    specs = [(chance.choice((50, 100, 100, 200)) * MS, chance.choice((1000, 1000, 2000))) for _ in range(count)]
+    expected_ns = steps * 100 * MS
+    tokens = sum(batch * expected_ns // step_ns for step_ns, batch in specs)
+    learners = tuple(
+        LearnerSpec(name=f"l{index}", step_ns=step_ns, tokens=batch, batches=tokens // batch)
+        for index, (step_ns, batch) in enumerate(specs)
+    )
+    fragments = chance.choice((2, 4, 8))
+    settings = {"fragments": fragments, "interval": fragments * chance.choice((1, 2, 3)), "learners": count}
+    settings |= chance.choice(({"steps": 0, "tokens": tokens}, {"steps": 0, "epochs": 1.0}))
+    settings |= {"stretch_max": chance.choice((1, 16))}
+    outages = ("disk full", "disk slow", "syncer sleeps", "syncer dies")
+    first_kind = chance.choice(("operator pauses", "operator pauses", *outages))
+    first = Fault(kind=first_kind, at_ns=int(chance.uniform(0.1, 0.2) * expected_ns), for_ns=4 * S, factor=100)
+    at_ns = first.at_ns + first.for_ns + int(chance.uniform(0.2, 0.6) * expected_ns)
+    second = Fault(kind=chance.choice(outages), at_ns=at_ns, for_ns=chance.randint(2, 24) * S, factor=2000)
+    crashes = [
+        Fault(kind="crash", learner=spec.name, at_ns=at_ns + chance.randrange(second.for_ns))
+        for spec in learners[1:]
+        if chance.random() < 0.3
+    ]
+    return Plan(
+        seed=seed,
+        settings=settings,
+        learners=learners,
+        faults=(first, second, *crashes),
+        outages_only=True,
+        heal_at_ns=at_ns + second.for_ns,
+        limit_ns=LIMIT_FACTOR * expected_ns + 600 * S,
     )
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from atoll.storage.tape.records import ReopenedLine
 from tests.simulation.plan import Plan
-from tests.simulation.random_plans import STAGE_SEEDS, draw
+from tests.simulation.random_plans import SPENDING_SEEDS, STAGE_SEEDS, draw
 from tests.simulation.search import run_plan
 
 
@@ -40,6 +40,12 @@ def test_saved_plans__load_unchanged(tmp_path: Path) -> None:
     for plan in map(draw, range(999_950, 1_000_050)):
         plan.save(tmp_path / "plan.json")
         assert Plan.load(tmp_path / "plan.json") == plan
+
+
+@pytest.mark.parametrize("seeds", [range(13, 14), pytest.param(range(60), marks=pytest.mark.slow)], ids=str)
+def test_search__with_outages_and_pauses__keeps_the_budget(seeds: range) -> None:
+    for seed in seeds:
+        run_plan(draw(SPENDING_SEEDS[seed]))
 
 
 def test_a_seed_draws_the_same_again() -> None:

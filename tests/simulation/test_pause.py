@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.learner.machine.offline import OfflineProgress
+from atoll.learner.machine.offline import SyncerContact
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RefusalKind
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import NoticeLine, SessionEndLine
-from simulator.specs import LearnerSpec, S
+from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 from tests.simulation.faults import FaultWorld
 from tests.simulation.plan import Fault, Plan
@@ -63,6 +63,31 @@ def test_sigterm__ends_a_waiting_learner() -> None:
     world.run_plan()
 
 
+@pytest.mark.parametrize("unit", ["steps", "tokens"])
+@pytest.mark.parametrize(("seed", "up_bytes_per_s", "copy_ms"), [(0, 1e9, 0), (5, 250_000, 0), (14, 1e9, 150)])
+def test_pause__merges_and_saves_all_work__so_sigterm_loses_none(
+    seed: int, up_bytes_per_s: float, copy_ms: int, unit: str
+) -> None:
+    learners = equal(3, up_bytes_per_s=up_bytes_per_s, copy_ns=copy_ms * MS)
+    length = {"steps": 0, unit: 480 if unit == "steps" else 3 * 480_000}
+    world = World(seed=seed, learners=learners, fragments=4, fragment_values=150_000, **length)
+    world.run_until(lambda: any(each.machine.ledger.steps >= 50 + seed for each in world.sessions), limit_s=100)
+    world.syncer.pause()
+    world.run_until(lambda: not world.syncer.alive, limit_s=60)
+    trained = sum(learner.machine.ledger.tokens for learner in world.sessions)
+    assert world.syncer.snapshot().committed.ancestors()[-1].tokens == trained
+
+
+def test_spare_that_had_a_session__gives_up_once_no_syncer_answers() -> None:
+    week_ns = 7 * 86_400 * S
+    contact = SyncerContact(RunConfig(run_id="r", fragments=1, interval=8))
+    contact.disconnect(RefusalKind.SPARE, 0)
+    assert contact.reason_to_give_up(week_ns) is None
+    contact.disconnect(None, week_ns)
+    assert contact.reason_to_give_up(week_ns + S) is None
+    assert contact.reason_to_give_up(2 * week_ns) is not None
+
+
 def pause_for_a_new_recipe(seed: int, up_bytes_per_s: float = 1e9) -> World:
     learners = equal(3, up_bytes_per_s=up_bytes_per_s)
     world = World(seed=seed, learners=learners, fragments=4, fragment_values=150_000, steps=4800)
@@ -101,11 +126,11 @@ def test_learners__wait_until_the_next_syncer_has_loaded_the_model() -> None:
 
 def test_waiting_learner__gives_up_only_if_it_is_refused() -> None:
     week_ns = 7 * 86_400 * S
-    offline = OfflineProgress(RunConfig(run_id="r", fragments=1, interval=8))
+    offline = SyncerContact(RunConfig(run_id="r", fragments=1, interval=8))
     offline.pause()
-    offline.disconnect(0)
+    offline.disconnect(None, 0)
     assert offline.reason_to_give_up(week_ns) is None
-    offline.record_refusal(RefusalKind.TOKEN, week_ns)
+    offline.disconnect(RefusalKind.TOKEN, week_ns)
     assert offline.reason_to_give_up(week_ns + S) is None
     assert offline.reason_to_give_up(2 * week_ns) is not None
 

@@ -8,7 +8,7 @@ from typing import Any
 from atoll.learner.machine.events import Capture, Stepped
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.messages import Merged, Pace, Progress, Version, Welcome
+from atoll.protocol.messages import Merged, Pace, Progress, Reading, Version, Welcome
 from atoll.protocol.site_link.agent_messages import MessageReceived, UpdateArrived
 from atoll.tensors.layout import TensorSpec, make_layout
 
@@ -55,7 +55,9 @@ class LearnerBench:
     def receive(self, message: Any) -> list[Any]:
         if isinstance(message, Welcome | Pace):
             slots = self.config.slots_in(self.length)
-            message = replace(message, progress=Progress(message.slot / slots, 1 / self.length.steps, self.length))
+            done = message.slot / slots
+            reading = Reading(done, self.core.ledger.steps, 1 / self.length.steps, 1 / self.length.steps)
+            message = replace(message, progress=Progress(done, reading, self.length))
         return self.feed(MessageReceived(message, self.now_ns))
 
     def update(self, fragment: int, n: int, seq: int = 0, slot: int = 0) -> list[Any]:

@@ -242,7 +242,8 @@ def start_driver(
     """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
     timers = Timers()
     offline_timeout_s = prepared.options.offline_timeout_s
-    connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers, check_memory, check_ranks)
+    deadline_s = time.monotonic() + prepared.timeout_s
+    connection = connect(prepared.setup, deadline_s, offline_timeout_s, timers, check_memory, check_ranks)
     try:
         executor = attach(connection, timers)
         driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)

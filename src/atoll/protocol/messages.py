@@ -91,17 +91,34 @@ class ConstantPart(NamedTuple):
     value: Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]
 
 
+class Reading(NamedTuple):
+    """[done, steps, own_per_step, fleet_per_step]: the run's progress at one moment, from which a learner counts on."""
+
+    done: float = 0.0
+    """The share of the run that the fleet had trained, merged or not."""
+    steps: Count = 0
+    """The receiver's steps that the syncer knew of. If the receiver was not ready, this is the highest count."""
+    own_per_step: float = 0.0
+    """Progress that each further step adds if the run keeps only the receiver's work."""
+    fleet_per_step: float = 0.0
+    """Progress that the whole fleet makes during each further step."""
+
+    def scaled(self, factor: float) -> Reading:
+        """Return this reading for a run whose length is divided by `factor`."""
+        return Reading(factor * self.done, self.steps, factor * self.own_per_step, factor * self.fleet_per_step)
+
+
 class Progress(NamedTuple):
-    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
-    fleet_per_step, checkpoint_step, accumulation, batch_divisor, must_restart, adoption_slot]
+    """[done, reading, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
+    checkpoint_step, accumulation, batch_divisor, must_restart]
 
     The run's progress, and the changes to a site's batch and optimizer, as one learner receives them.
     """
 
     done: float = 0.0
-    """The run's progress, from 0 to 1."""
-    per_step: float = 0.0
-    """Progress that each of the receiver's steps adds until the next slot."""
+    """The run's progress at its newest closed slot, from 0 to 1."""
+    reading: Reading | None = None
+    """None if the receiver's last reading still holds, as after a restart of the syncer or an extension."""
     length: Length = NO_LENGTH
     epochs: float = 0.0
     """The fleet's passes over the data. With private data, the slowest learner's passes."""
@@ -119,8 +136,6 @@ class Progress(NamedTuple):
     """An operator's factor on the learning rate."""
     rollbacks: Count = 0
     """Number of times that an operator has rolled the run back."""
-    fleet_per_step: float = 0.0
-    """Progress that the whole fleet makes during one step of the receiver; 0 unless a recipe has a token budget."""
     checkpoint_step: Count = 0
     """The highest number that any learner may have given a checkpoint. A new session continues from there."""
     accumulation: Count = 0
@@ -129,8 +144,6 @@ class Progress(NamedTuple):
     """Number by which the receiver divides its accumulation in a short run."""
     must_restart: bool = False
     """Whether the receiver must upload its work and restart, to take another share."""
-    adoption_slot: Count = 0
-    """The slot at which the run last dropped an outage's work, or 0. A new one resets the receiver's progress."""
 
 
 NO_PROGRESS = Progress()
@@ -209,7 +222,7 @@ class Timings:
     """Time that `step()` has cost the training thread in this session. No decision uses it, so it may be empty."""
 
     blocked_ns: Annotated[tuple[tuple[Word, int], ...], Meta(max_length=32)] = ()
-    """(cause, ns) of waits (parameters, start, lock, finish, shutdown, ranks) and of local copies (capture, apply)."""
+    """(cause, ns) of waits, such as start, finish and ranks, and of local copies (capture, apply)."""
     step_ns: int = 0
     """Total time inside step(), including local copies but not waits."""
     step_ns_max: int = 0
@@ -317,6 +330,8 @@ class Report:
     """Mean over the contributions since the previous value. It is sent about once per round."""
     draw: Draw | None = None
     """The order in which the learner reads, unless leases alone rule out repeats."""
+    is_waiting: bool = False
+    """Whether the learner has stopped, for a pause or at the run's estimated end. It repeats such a report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -449,7 +464,8 @@ class RefusalKind(StrEnum):
     - `token`: The token or the certificate is wrong.
     - `settings`: The syncer has reached a limit. A restart may help.
     - `finished`: The run is over.
-    - `paused`: The run is paused, or the learner is a spare. It waits without training, and tries again.
+    - `paused`: The run is paused. The learner waits without training, and tries again.
+    - `spare`: No share of the batch is left. The learner waits as in a pause, but not for ever if no syncer answers.
     - `replaced`: A newer session has the learner's name.
     - `length`: Neither the run nor the script has a length.
     - `start`: The first model does not fit the run's options.
@@ -471,6 +487,7 @@ class RefusalKind(StrEnum):
     SETTINGS = "settings"
     FINISHED = "finished"
     PAUSED = "paused"
+    SPARE = "spare"
     REPLACED = "replaced"
     LENGTH = "length"
     START = "start"
@@ -497,6 +514,8 @@ RUN_OVER = Refuse(RefusalKind.FINISHED, "the run is over")
 RESTART_FOR_PLAN = Refuse(
     RefusalKind.NEW_PLAN, "the run's owner is changing its plan; restart this site with the edited config"
 )
+WAITING_REFUSALS = (RefusalKind.PAUSED, RefusalKind.SPARE)
+"""Refusals after which a learner waits without training, and asks again."""
 RUN_PAUSED = Refuse(RefusalKind.PAUSED, "the run is paused by its owner")
 
 

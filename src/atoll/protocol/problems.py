@@ -22,6 +22,7 @@ class ProblemKind(StrEnum):
     SKIPPED_STEPS = "skipped steps"
     SITE_NETWORK = "site network"
     BATCH = "batch"
+    INTERVAL = "interval"
     REPEATS = "repeats"
     LEARNING_RATE = "learning rate"
     OPTIMIZER = "optimizer"
@@ -34,6 +35,8 @@ class ProblemKind(StrEnum):
         return cls.OTHER
 
 
+SLOW_SYNCER = "syncer"
+"""The subject of a stretched interval for which no site is to blame."""
 INHERITED_KINDS = frozenset(
     {
         ProblemKind.BATCH,

@@ -3,7 +3,7 @@
 from atoll.common.version import __version__
 from atoll.errors import SAME_VERSION
 
-PROTOCOL_VERSION = 28
+PROTOCOL_VERSION = 29
 UPGRADE = f"{SAME_VERSION}. A newer syncer continues the stored run, and sites keep their checkpoints"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.common.endings import Ending
+from atoll.common.state_machine import Wake
 from atoll.learner.machine.events import (
     AgentRestarted,
     ApplyUpdate,
@@ -133,15 +134,33 @@ def test_without_a_syncer__it_trains_on_and_captures_nothing() -> None:
     assert captures(hand.step()) != []
 
 
-def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None:
-    hand = LearnerBench(steps=6)
+def test_without_a_syncer__it_waits_at_the_end_of_the_run__and_then_says_so() -> None:
+    hand = LearnerBench(steps=6, offline_timeout_ns=3600 * S)
     hand.feed(StreamLost("reset"))
-    actions = [a for _ in range(599) for a in hand.step()]
-    assert only(actions, End) == [], "a standby may still take over, and would need this learner's values"
-    [end] = only(hand.step(), End)
+    for _ in range(6):
+        assert hand.core.waiting is None
+        hand.step()
+    assert hand.core.waiting == "budget"
+    hand.now_ns += 3500 * S
+    assert only(hand.feed(Wake()), End) == [], "a syncer may still return, and would need this learner's values"
+    assert hand.core.must_save(hand.now_ns)
+    hand.now_ns += 100 * S
+    [end] = only(hand.feed(Wake()), End)
     assert end.ending is Ending.SYNCER_ABSENT_AT_END
     assert "has reached the end of the run" in end.reason
-    assert "may have finished without it; 600 steps that this learner trained meanwhile are not merged" in end.reason
+    assert "may have finished without it; 6 steps that this learner trained meanwhile are not merged" in end.reason
+
+
+def test_with_a_syncer_that_never_merges__it_reports_its_wait__and_gives_up_in_time() -> None:
+    hand = LearnerBench(steps=6, offline_timeout_ns=3600 * S)
+    actions = [a for _ in range(6) for a in hand.step()]
+    hand.now_ns += 3599 * S
+    actions += hand.feed(Wake())
+    reports = [a.message for a in only(actions, SendMessage) if isinstance(a.message, Report)]
+    assert [(each.counters.steps, each.is_waiting) for each in reports[-2:]] == [(6, True), (6, True)]
+    hand.now_ns += S
+    [end] = only(hand.feed(Wake()), End)
+    assert "the syncer has merged nothing for 3600 s" in end.reason
 
 
 def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:
@@ -153,13 +172,13 @@ def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:
     assert "away for 2 s (offline_timeout_s)" in end.reason
 
 
-def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_back() -> None:
+def test_progress__goes_on_without_a_syncer__and_returns_to_the_true_position() -> None:
     """R22: a schedule that follows it froze at its rate for the rest of the run."""
     hand = LearnerBench()
     hand.step()
     hand.feed(StreamLost("reset"))
     seen = []
-    for _ in range(60):
+    for _ in range(39):
         hand.step()
         seen.append(hand.core.progress)
     assert seen[20] == 22 / 40
@@ -171,12 +190,16 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
         hand.step()
     alone = round(hand.core.progress * hand.length.steps)
     assert alone == 51
+    hand.receive(Welcome(7, 1, True, (), 24, 0, "running", (Merged(), Merged())))
+    hand.step()
+    assert hand.core.progress == 0.51, "it stands still while the run is less than a round behind"
+    hand = LearnerBench(steps=100)
+    hand.feed(StreamLost("reset"))
+    for _ in range(51):
+        hand.step()
     hand.receive(Welcome(7, 1, True, (), 3, 0, "running", (Merged(), Merged())))
     hand.step()
-    assert round(hand.core.progress * hand.length.steps) == alone, "it never falls"
-    hand.receive(Welcome(7, 1, True, (), 25, 0, "running", (Merged(), Merged())))
-    hand.step()
-    assert hand.core.progress == 0.51
+    assert hand.core.progress == 0.07
 
 
 def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> None:

@@ -7,7 +7,7 @@ from math import isclose
 from typing import TYPE_CHECKING
 
 from atoll.protocol.config import Length, length_in
-from atoll.protocol.messages import SessionId
+from atoll.protocol.messages import Reading, SessionId
 from atoll.storage.tape.records import (
     FleetLine,
     QuorumLine,
@@ -41,7 +41,7 @@ class Budget:
         self._factors: dict[SessionId, float] = {}
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
-        self._seen: dict[tuple[SessionId, Length, int, bool], float] = {}
+        self._seen: dict[tuple[SessionId, Length, Reading | None, bool], float] = {}
 
     @property
     def private(self) -> bool:
@@ -119,7 +119,7 @@ class Budget:
         """Check a learner's progress after a step."""
         self._check_translation(learner)
         machine = learner.machine
-        key = learner.session, machine.length, machine.run_progress.adoption_slot, machine.may_lose_work
+        key = learner.session, machine.length, machine.run_progress.reading, machine.may_lose_work
         before = self._seen.get(key, 0.0)
         self._seen[key] = learner.machine.progress
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"

@@ -109,7 +109,9 @@ class Pace:
     @property
     def _may_skip_quorum(self) -> bool:
         """Whether the work of learners that have left needs no quorum: nobody trains, or the run pauses (R31)."""
-        return not self._shadow.ready() or self._world.syncer.core.slots.pausing
+        slots = self._world.syncer.core.slots
+        all_wait = all(member.has_stopped for member in self._shadow.ready())
+        return not self._shadow.ready() or slots.pausing or (slots.is_flushing and all_wait)
 
     def _step_ns(self) -> int:
         step_ns = self._shadow.kth_step_ns()

@@ -104,6 +104,7 @@ class ShadowMember:
     steps_seen: int = 0
     reported_steps: int = 0
     waiting: bool = False
+    has_stopped: bool = False
     declared: bool = False
     uploading: bool = False
     """It has ended, and its agent said that it uploads on (R41)."""
@@ -284,7 +285,8 @@ class Shadow:
         member.last_sign_ns = now_ns
         match message:
             case Report(counters):
-                self._advance(member, counters.steps, False, now_ns)
+                self._advance(member, counters.steps, message.is_waiting, now_ns)
+                member.has_stopped = message.is_waiting
             case Heartbeat(steps, waiting):
                 self._advance(member, steps, waiting, now_ns)
             case Leave():

@@ -82,7 +82,7 @@ class Waits:
             assert not back, f"{learner.session} holds updates back: {back}"
 
     def waits(self, learner: SimLearner, cause: str) -> None:
-        """R9: a training thread waits in six places."""
+        """R9: a training thread waits in seven places."""
         core = learner.machine
         config = self._world.config
         if cause == "parameters":
@@ -98,6 +98,8 @@ class Waits:
             assert any(not self._taken(learner, a) for a in due), f"{learner.session} waits and nothing is due"
         elif cause == "pause":
             assert self._world.syncer.was_paused, f"{learner.session} waits, and nobody has paused the run"
+        elif cause == "budget":
+            assert core.progress == 1, f"{learner.session} waits for the end at {core.progress}"
         elif cause == "shutdown":
             assert learner.terminated, f"{learner.session} shuts down, and nobody asked it to"
         else:

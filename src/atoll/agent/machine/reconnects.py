@@ -4,7 +4,7 @@ Training must survive the syncer's failures. So once the agent has had a session
 those in FINAL_REFUSALS (R28).
 """
 
-from atoll.protocol.messages import RefusalKind, Refuse
+from atoll.protocol.messages import WAITING_REFUSALS, RefusalKind, Refuse
 from atoll.protocol.site_link.agent_messages import StreamLost
 
 BACKOFF_FIRST_NS = 100_000_000
@@ -54,7 +54,7 @@ class Reconnects:
 
     def is_final(self, refusal: Refuse, now_ns: int, *, has_session: bool) -> bool:
         """Return whether the agent gives up. Before its first session, it retries only for a pause or a busy name."""
-        if has_session or refusal.kind is RefusalKind.PAUSED:
+        if has_session or refusal.kind in WAITING_REFUSALS:
             return refusal.kind in FINAL_REFUSALS
         assert self._started_ns is not None
         waits_for_name = refusal.kind == RefusalKind.NAME and now_ns < self._started_ns + self._name_wait_ns
@@ -77,7 +77,7 @@ class Reconnects:
             self._backoff_ns = min(2 * delay_ns, BACKOFF_LAST_NS)
             self._refusal_backoff_ns = REFUSED_FIRST_NS
             return StreamLost(reason), delay_ns
-        if refusal.kind is RefusalKind.PAUSED:
+        if refusal.kind in WAITING_REFUSALS:
             delay_ns = PAUSED_RETRY_NS
             self._backoff_ns = BACKOFF_FIRST_NS
         elif has_session:

@@ -1,6 +1,7 @@
 """Starts the learners' scripts of `atoll run`, watches them, and restarts those that fail."""
 
 import os
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -8,6 +9,7 @@ from atoll.common.endings import Ending
 from atoll.common.script_events import RETRY_S
 from atoll.common.units import duration
 from atoll.errors import AtollError
+from atoll.launcher.children import keeper
 from atoll.launcher.children.orphans import Orphans
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.nodes.node import Node
@@ -123,21 +125,36 @@ class ScriptSupervisor:
 
     def _poll_script(self, script: Script) -> None:
         child = script.child
-        if child.is_running:
+        if child.is_running and self._is_too_late(script):
+            self._end_latecomer(script)
+        elif child.is_running:
             self._follow_training(script)
         elif child.restart_at_s is None:
             self._handle_exit(script)
         else:
             self._poll_restart(script)
 
+    def _is_too_late(self, script: Script) -> bool:
+        """Return whether the run has ended while a script was starting. Its syncer would be gone before it asks."""
+        return self.is_run_over and not script.record.has_trained and not script.record.is_run_over
+
+    def _end_latecomer(self, script: Script) -> None:
+        self._show(f"the run ended before {script.child.name} could join, so it saves no model")
+        script.child.kill()
+        script.child.wait(time.monotonic() + keeper.REST_S)
+        self._give_up_after_run(script)
+
+    def _give_up_after_run(self, script: Script) -> None:
+        script.is_done = True
+        if script.last_crash is not None:
+            self.failures[script.child.name] = script.child.failure_text(script.last_crash)
+
     def _poll_restart(self, script: Script) -> None:
         """Restart a script once its delay has passed, unless the run has ended or refuses this site by now."""
         child = script.child
         refusal = None if self._watch is None else self._watch.refusal
         if self.is_run_over:
-            script.is_done = True
-            if script.last_crash is not None:
-                self.failures[child.name] = child.failure_text(script.last_crash)
+            self._give_up_after_run(script)
         elif refusal is not None:
             script.is_done = True
             self.failures[child.name] = f"{child.name} is not restarted: {refusal}"

@@ -12,6 +12,7 @@ from atoll.common.endings import Ending
 from atoll.common.script_events import NOT_ON_THE_TAPE, report_line
 from atoll.common.script_state import is_own_syncer
 from atoll.common.state_machine import Wake
+from atoll.common.wait_notice import REPORT_WAIT_AFTER_S
 from atoll.errors import DivergedError, JoinError, NewPlanError, RefusedError, RunError, SyncerGoneError
 from atoll.learner.data.rank_data import RankData
 from atoll.learner.data.reader_watch import ReaderWatch
@@ -36,7 +37,13 @@ from atoll.learner.machine.learner import LearnerMachine, LearnerState
 from atoll.learner.process.agent_client import EXIT_WAIT_S
 from atoll.learner.process.connection import CheckRanks, Connection, no_other_ranks, run_over
 from atoll.learner.process.learner_log import LearnerLog
-from atoll.learner.process.log_lines import TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
+from atoll.learner.process.log_lines import (
+    TransferLog,
+    log_wait_at_end,
+    pending_tokens,
+    warn_at_the_end,
+    warn_of_leaving,
+)
 from atoll.learner.process.signals import EXIT_TERMINATED, SHUTDOWN_TIMEOUT_S, DeferredInterrupt, Termination
 from atoll.method.batch_share import SiteBatch
 from atoll.method.weight_decay import StepDecay
@@ -152,6 +159,9 @@ class Driver:
         self._user_log = LearnerLog(connection.setup.address, self.client)
         self._skips_in_a_row = 0
         self._stop_timeout_s = 0.0
+        self._offline_timeout_s = offline_timeout_s
+        self._explained_at_step = -1
+        self._saved_at_step = -1
         self._lent_anchors: set[int] = set()
         """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
         session = SessionId(connection.setup.name, connection.welcome.generation)
@@ -505,7 +515,8 @@ class Driver:
         """Block while the machine waits. `timeout_s` limits only the wait for the first parameters."""
         if self._machine.waiting is None:
             return
-        deadline_s = time.monotonic() + timeout_s
+        began_s = time.monotonic()
+        deadline_s = began_s + timeout_s
         memory = self.client.memory
         transfers = TransferLog(self.settings.fragments, memory.progress_bytes, time.monotonic())
         while (cause := self._machine.waiting) is not None:
@@ -521,6 +532,8 @@ class Driver:
                 self._send_offsets()
                 self.check_ranks(self.termination)
                 deadline_s = time.monotonic() + timeout_s
+            elif cause is WaitCause.BUDGET:
+                self._wait_at_end(waited_s=time.monotonic() - began_s)
             items = self._receive_while_waiting(cause, transfers)
             received_s = time.monotonic()
             self._handle_agent_events(items or [Wake()])
@@ -552,6 +565,22 @@ class Driver:
         """Send the position in the data during a pause, because a new recipe or a rollback may follow."""
         self.data.files.send_offsets()
         self.data.poll()
+
+    def _wait_at_end(self, waited_s: float) -> None:
+        """Say why this learner has stopped, and save its model if the run may be lost. Each happens once."""
+        if waited_s < REPORT_WAIT_AFTER_S:  # The last slot usually closes within a round trip.
+            return
+        self.check_ranks(self.termination)
+        if self._explained_at_step != self._core.steps:
+            self._explained_at_step = self._core.steps
+            log_wait_at_end(self._offline_timeout_s, is_offline=self._user_log.connection.is_offline)
+        # Saving needs the buffers from which a recovering syncer reads.
+        is_lending = self._lent_anchors and not self._user_log.connection.is_offline
+        if self._saved_at_step != self._core.steps and not is_lending:
+            rescue_text = self._rescue()
+            if rescue_text is not None:
+                self._saved_at_step = self._core.steps
+                _log.warning("learner %s waits; %s", self._name, rescue_text, extra=NOT_ON_THE_TAPE)
 
     def _check_data(self) -> None:
         """End a wait for unreadable files if they work again, here or at another site."""

@@ -139,6 +139,8 @@ class WaitCause(StrEnum):
     """Files that cannot be read."""
     PAUSE = "pause"
     """`atoll resume`."""
+    BUDGET = "budget"
+    """The run's last slot, or a reading that shows that the learner has overestimated the progress."""
     FINISH = "finish"
     """The final round."""
     SHUTDOWN = "shutdown"

@@ -17,6 +17,7 @@ from atoll.common.endings import Ending
 from atoll.common.state_machine import Table, Wake
 from atoll.learner.machine.anchor_requests import AnchorRequests
 from atoll.learner.machine.capture import CapturePlanner
+from atoll.learner.machine.estimate import ProgressEstimate
 from atoll.learner.machine.events import (
     NEW_SHARE,
     AgentRestarted,
@@ -40,7 +41,7 @@ from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.incoming import IncomingUpdates
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.learner.machine.link import LinkEstimate
-from atoll.learner.machine.offline import MAY_HAVE_FINISHED, OfflineProgress
+from atoll.learner.machine.offline import MAY_HAVE_FINISHED, SyncerContact
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.shutdown import Shutdown, StopCost
 from atoll.learner.machine.slot_forecast import Forecast
@@ -166,12 +167,15 @@ class LearnerMachine:
         self._is_rejoining = is_rejoining
         self._lacks_data = False
         self._reported_steps = 0
+        self._wait_reported_ns: int | None = None
+        """Time of the newest report since the last step that says that this learner waits."""
         self._now_ns = 0
         self._actions: list[LearnerAction] = []
 
         act = self._actions.append
         self._clock = StepClock(config.average_rate)
-        self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns)
+        self._contact = SyncerContact(config, wait_ns=offline_timeout_ns)
+        self._estimate = ProgressEstimate(config)
         self._link = LinkEstimate(LinkFit.of(config, layout), is_local=is_local)
         self._forecast = Forecast(config, self.ledger, self._clock.step_ns, is_local=is_local)
         self._outgoing = OutgoingContributions(
@@ -194,7 +198,7 @@ class LearnerMachine:
         """
         if self.state is LearnerState.OVER:
             return None
-        if self._offline.is_paused and self._clock.is_at_boundary and self._shutdown.request is None:
+        if self._contact.is_paused and self._clock.is_at_boundary and self._shutdown.request is None:
             return WaitCause.PAUSE
         if self.state is LearnerState.FINISHING:
             return WaitCause.FINISH
@@ -202,13 +206,19 @@ class LearnerMachine:
             return WaitCause.SHUTDOWN
         if self.state is LearnerState.JOINING:
             return None if self._is_rejoining else WaitCause.PARAMETERS
-        if not self._offline.begun:
+        if self._contact.connected and not self.run_progress.begun:  # Only the syncer can signal the start.
             return WaitCause.START
         if self._clock.is_at_boundary and self._is_update_overdue():
             return WaitCause.LOCK
         if self._lacks_data:
             return WaitCause.DATA
+        if self._clock.is_at_boundary and self._is_budget_spent():
+            return WaitCause.BUDGET
         return None
+
+    def _is_budget_spent(self) -> bool:
+        """Return whether another step would overspend. The last slot of a synchronous mode needs `overlap` more."""
+        return self._estimate.is_at_end and not (self._config.locked and self._contact.connected)
 
     @property
     def loaded_fragments(self) -> int:
@@ -231,27 +241,27 @@ class LearnerMachine:
     @property
     def progress(self) -> float:
         """Progress of the run, 0 to 1, for schedules."""
-        return self._offline.progress
+        return self._estimate.progress
 
     @property
     def may_lose_work(self) -> bool:
         """Whether merges have been missing for so long that the run will keep only one learner's work."""
-        return self._offline.may_lose_work
+        return self._estimate.may_lose_work
 
     @property
     def epochs(self) -> float:
         """Passes of the whole fleet over the data."""
-        return self._offline.epochs
+        return self._estimate.epochs
 
     @property
     def length(self) -> Length:
         """The length of the run."""
-        return self._offline.length
+        return self._estimate.length
 
     @property
     def run_progress(self) -> Progress:
         """The syncer's newest progress message, which also carries the run's changes to the hyperparameters."""
-        return self._offline.received
+        return self._estimate.received
 
     @property
     def holds_run_model(self) -> bool:
@@ -271,15 +281,15 @@ class LearnerMachine:
 
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether the learner must save its model if it ends now, because the run may be lost (R28)."""
-        if self._offline.connected or self._offline.is_paused or not self.holds_run_model:
+        if self._contact.connected or self._contact.is_paused or not self.holds_run_model:
             return False
         gave_up = self.ended is not None and self.ended.ending.has_lost_syncer
-        return gave_up or script_ended or self._offline.is_overdue(now_ns)
+        return gave_up or script_ended or self._contact.is_overdue(now_ns)
 
     def may_reconnect_soon(self, now_ns: int) -> bool:
         """Return whether the connection is lost, but for no longer than a restart of the agent or the syncer takes."""
-        offline = self._offline
-        return not (self.over or offline.connected or offline.is_paused or offline.is_overdue(now_ns))
+        contact = self._contact
+        return not (self.over or contact.connected or contact.is_paused or contact.is_overdue(now_ns))
 
     def agent_history(self) -> AgentHistory:
         """Return the state with which a new agent of this session starts. `AgentRestarted` sends it the rest."""
@@ -299,7 +309,7 @@ class LearnerMachine:
     def _last_regular_slot(self) -> int:
         """Highest slot that a contribution may target before the final round."""
         if self._final_round.last_slot is None:
-            return self._offline.slot_limit
+            return self._estimate.slot_limit
         return self._final_round.last_slot
 
     # ------------------------------------------------------------ events
@@ -311,7 +321,7 @@ class LearnerMachine:
         if self.over:
             return []
         self._dispatch(event)
-        self._offline.advance(self.ledger.steps, now_ns)
+        self._update_estimate()
         if self._clock.is_at_boundary and not self.over:
             self._shutdown.begin_restart(now_ns)
         if self._clock.is_at_boundary and self.waiting is not None:
@@ -320,6 +330,10 @@ class LearnerMachine:
         actions = self._actions.copy()
         self._actions.clear()
         return actions
+
+    def _update_estimate(self) -> None:
+        self._estimate.advance(self.ledger.steps, self._forecast.round_steps)
+        self._contact.record_position(self._now_ns, is_at_end=self._is_budget_spent())
 
     def _dispatch(self, event: LearnerEvent) -> None:  # noqa: C901 (one flat case per type)
         match event:  # The most frequent cases come first.
@@ -357,10 +371,8 @@ class LearnerMachine:
 
     def _on_stream_lost(self, event: StreamLost) -> None:
         self._anchor_requests.clear()
-        self._offline.disconnect(self._now_ns)
-        self._offline.awaits_agent = event.of_agent
-        if event.refusal is not None:
-            self._offline.record_refusal(event.refusal, self._now_ns)
+        self._contact.disconnect(event.refusal, self._now_ns)
+        self._contact.awaits_agent = event.of_agent
 
     def _on_shutdown_requested(self, request: ShutdownRequested) -> None:
         self._shutdown.receive(request)
@@ -390,7 +402,7 @@ class LearnerMachine:
             case Finishing() | FinalRound() | Finished():
                 self._final_round.receive(message)
             case Advice(kind=AdviceKind.PAUSED):
-                self._offline.pause()
+                self._contact.pause()
             case Advice(kind=AdviceKind.RESTART):
                 self._shutdown.restart = Restart(ReasonCode.NEW_RECIPE, message.text)
             case Advice() | Problems() | SeedProgress():
@@ -404,19 +416,19 @@ class LearnerMachine:
         assert message.generation == self._generation
         self._term = message.term
         self._holder = message.holder
-        self._offline.reconnect()
-        self._offline.receive(message.progress, message.slot, self.ledger.steps)
+        self._contact.reconnect()
+        self._estimate.receive(message.progress, message.slot, self.ledger.steps)
         if self.state is LearnerState.JOINING:
             self._forecast.joined_slot = message.slot
         self._forecast.receive_slot(message.slot, message.slot_interval_ns, received_ns)
 
     def _on_pace(self, message: Pace, received_ns: int) -> None:
         self._forecast.receive_slot(message.slot, message.slot_interval_ns, received_ns)
-        self._offline.receive(message.progress, message.slot, self.ledger.steps)
+        self._estimate.receive(message.progress, message.slot, self.ledger.steps)
         self._forecast.receive_pace(message, received_ns)
 
     def _on_update_ready(self, message: UpdateReady, received_ns: int) -> None:
-        self._offline.record_served_model()
+        self._contact.record_served_model()
         self._anchor_requests.cancel(message.fragment)
         self._incoming.note_announced(message, received_ns)
         fragment = self.fragments[message.fragment]
@@ -470,7 +482,7 @@ class LearnerMachine:
 
     def _restart_if_asked(self) -> None:
         """Begin to hand the work over if the syncer has asked for a restart, and can still receive it (R46)."""
-        if self.run_progress.must_restart and self._offline.connected and self._shutdown.restart is None:
+        if self.run_progress.must_restart and self._contact.connected and self._shutdown.restart is None:
             self._shutdown.restart = NEW_SHARE
 
     def _on_step_skipped(self) -> None:
@@ -484,23 +496,25 @@ class LearnerMachine:
         if event.decay:
             for fragment in self.fragments:
                 fragment.count_decay(event.decay)
-        self._offline.passes += event.passes
-        self._offline.has_private_data = event.private
+        self._estimate.passes += event.passes
+        self._estimate.has_private_data = event.private
         self._clock.end_step(self._now_ns)
+        self._wait_reported_ns = None
+        self._update_estimate()
 
     def _record_applied(self, event: Stepped) -> None:
         for fragment in event.applied:
             self._incoming.on_applied(fragment, self._now_ns)
 
     def _capture_planned(self) -> None:
-        if self._offline.connected:
+        if self._contact.connected:
             self._outgoing.capture_planned(self._planner(), self._now_ns)
 
     def _planner(self) -> CapturePlanner:
         has_been_idle = not self._outgoing.unsettled and self._forecast.is_round_since_outcome
         horizon = self._forecast.horizon(
             now_ns=self._now_ns,
-            last_slot=self._offline.slot_limit,
+            last_slot=self._estimate.slot_limit,
             copy_ns=self._outgoing.copy_ns.get(),
             may_probe=has_been_idle,
         )
@@ -509,27 +523,34 @@ class LearnerMachine:
 
     def _report_if_due(self, *, is_surplus: bool) -> None:
         """Report once per slot, and at every step after the last epoch, so that the run ends without delay."""
-        self._offline.advance(self.ledger.steps, self._now_ns)
-        has_read_all_epochs = self.length.epochs > 0 and (self.progress >= 1 or is_surplus)
+        is_past_last_epoch = self.length.epochs > 0 and (self.progress >= 1 or is_surplus)
         is_slot_over = self.ledger.steps - self._reported_steps >= self._config.slot_steps
-        if is_slot_over or (has_read_all_epochs and self._offline.connected):
+        if is_slot_over or (is_past_last_epoch and self._contact.connected):
             self._report()
 
-    def _report(self) -> None:
+    def _report_wait(self) -> None:
+        """Report that this learner has stopped. The syncer may be unable to act on that yet, so repeat it."""
+        reported_ns = self._wait_reported_ns
+        is_due = reported_ns is None or self._now_ns >= reported_ns + self._config.heartbeat_interval_ns
+        if is_due and self._contact.connected:
+            self._wait_reported_ns = self._now_ns
+            self._report(is_waiting=True)
+
+    def _report(self, *, is_waiting: bool = False) -> None:
         self._reported_steps = self.ledger.steps
         forecast = self._forecast
         link = self._link.speed(forecast.round_trip_ns, forecast.queue_ns, is_remote=forecast.is_remote)
         delay = self._incoming.delays.take_mean()
-        report = Report(self.ledger.counters(), link=link, passes=self._offline.passes, delay=delay)
+        passes = self._estimate.passes
+        report = Report(self.ledger.counters(), link=link, passes=passes, delay=delay, is_waiting=is_waiting)
         self._actions.append(SendMessage(report))
 
     def _give_up_if_overdue(self) -> None:
         """End the session if the syncer has been offline for too long."""
-        self._offline.advance(self.ledger.steps, self._now_ns)
-        reason = self._offline.reason_to_give_up(self._now_ns)
+        reason = self._contact.reason_to_give_up(self._now_ns)
         if reason is not None:
             unmerged = f"{self._forecast.steps_since_closing} steps that this learner trained meanwhile are not merged"
-            ending = Ending.SYNCER_ABSENT_AT_END if self.progress == 1 else Ending.SYNCER_ABSENT
+            ending = Ending.SYNCER_ABSENT_AT_END if self._estimate.is_at_end else Ending.SYNCER_ABSENT
             self._end(ending, f"{reason}; {unmerged}")
 
     def _step_uncounted(self, event: Stepped) -> None:
@@ -586,7 +607,7 @@ class LearnerMachine:
 
     def _is_update_overdue(self) -> bool:
         """Return whether a synchronous mode lacks the update for a contribution that is `overlap` steps old."""
-        if not self._config.locked or not self._offline.connected:
+        if not self._config.locked or not self._contact.connected:
             return False
         awaited = [unsettled for unsettled in self._outgoing.unsettled if not unsettled.is_passed_over]
         return any(map(self._outgoing.is_older_than_overlap, awaited))
@@ -606,7 +627,13 @@ class LearnerMachine:
         elif self._may_finish():
             self._enter_finish()
             self._advance_final_round()
-        elif self._lacks_data or self._offline.is_paused:
+        elif self._contact.is_pause_beginning and not self._config.locked:
+            self._outgoing.capture_rest(self._forecast.closed_slot, self._estimate.slot_limit, self._now_ns)
+            self._report_wait()
+        elif self.waiting is WaitCause.BUDGET:
+            self._report_wait()
+            self._give_up_if_overdue()
+        elif self._lacks_data or self._contact.is_paused:
             self._give_up_if_overdue()
 
     def _start_training_if_loaded(self) -> None:
@@ -636,7 +663,8 @@ class LearnerMachine:
         self.state = LEARNER.move(self.state, LearnerCause.LAST_SLOT_CLOSED)
 
     def _advance_final_round(self) -> None:
-        if self._offline.reason_to_give_up(self._now_ns) is not None:
+        # A syncer that has ended its run exits, so this learner waits only as long as a restart takes.
+        if self._contact.is_overdue(self._now_ns) or self._contact.has_timed_out(self._now_ns):
             reason = f"the syncer went offline, and {MAY_HAVE_FINISHED}; its last steps may not be merged"
             self._end(Ending.SYNCER_ABSENT_AT_END, reason)
             return
@@ -654,7 +682,7 @@ class LearnerMachine:
         return self._can_reach_syncer_before(request.deadline_ns) and self._is_final_round_due()
 
     def _can_reach_syncer_before(self, deadline_ns: int) -> bool:
-        return self._offline.connected and self._now_ns < deadline_ns
+        return self._contact.connected and self._now_ns < deadline_ns
 
     def _is_final_round_due(self) -> bool:
         """Return whether the run is ending, and this learner has not begun to hand its work over instead."""
@@ -682,9 +710,9 @@ class LearnerMachine:
 
     def _waits_for_agent(self, request: ShutdownRequested) -> bool:
         """Return whether the last work should wait for the agent that replaces a dead one."""
-        if not self._offline.awaits_agent or self._offline.is_paused or self.state is LearnerState.JOINING:
+        if not self._contact.awaits_agent or self._contact.is_paused or self.state is LearnerState.JOINING:
             return False
-        return self._now_ns < request.deadline_ns - 2 * LAST_MESSAGE_NS and not self._offline.is_overdue(self._now_ns)
+        return self._now_ns < request.deadline_ns - 2 * LAST_MESSAGE_NS and not self._contact.is_overdue(self._now_ns)
 
     def _can_hand_over(self, request: ShutdownRequested) -> bool:
         if self.state is not LearnerState.TRAINING or self._is_final_round_due():

@@ -146,6 +146,13 @@ class OutgoingContributions:
         for index, slot in planner.plan(self._backlog_bytes(now_ns), self._link.up.bytes_per_s):
             self.capture(index, slot, now_ns, is_probe=planner.is_probe)
 
+    def capture_rest(self, closed_slot: int, last_slot: int, now_ns: int) -> None:
+        """Capture the local work of each settled fragment for its next slot. The syncer waits for it before a pause."""
+        for slot in range(closed_slot + 1, min(closed_slot + self._config.fragments, last_slot) + 1):
+            index = self._config.fragment_of(slot)
+            if self._fragments[index].can_capture:
+                self.capture(index, slot, now_ns)
+
     def _backlog_bytes(self, now_ns: int) -> list[int]:
         """Return the remaining size of each unfinished upload, in order."""
         unfinished = [unsettled for unsettled in self.unsettled if not unsettled.is_uploaded]

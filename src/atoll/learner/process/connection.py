@@ -22,10 +22,10 @@ from atoll.errors import (
 )
 from atoll.learner.exchange.step_timers import Timers
 from atoll.learner.process.agent_client import AgentClient
-from atoll.learner.process.log_lines import log_pause
+from atoll.learner.process.join_wait import JoinWait
 from atoll.learner.process.signals import EXIT_TERMINATED, Termination
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import RefusalKind, Refuse, Welcome
+from atoll.protocol.messages import WAITING_REFUSALS, RefusalKind, Refuse, Welcome
 from atoll.protocol.site_link.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.site_link.agent_pipe import Setup
 from atoll.protocol.site_link.shared_memory import plan_of
@@ -58,13 +58,18 @@ class Connection(NamedTuple):
 
 
 def connect(
-    setup: Setup, deadline_s: float, timers: Timers, check_memory: CheckMemory, check_ranks: CheckRanks
+    setup: Setup,
+    deadline_s: float,
+    offline_timeout_s: float,
+    timers: Timers,
+    check_memory: CheckMemory,
+    check_ranks: CheckRanks,
 ) -> Connection:
     """Join the run as `setup` says, until `deadline_s` by time.monotonic(). Raises JoinError with the remedy."""
     client = AgentClient(setup)
     try:
         with timers.timed("parameters"):
-            events = _wait_for_welcome(client, setup, deadline_s, check_ranks)
+            events = _wait_for_welcome(client, setup, deadline_s, offline_timeout_s, check_ranks)
         welcome = events[0].message
         assert isinstance(welcome, Welcome)
         settings = RunConfig.from_dict(dict(welcome.settings))
@@ -86,7 +91,9 @@ def run_over(address: str, reason: str) -> RunOverError:
     return error
 
 
-def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float, check_ranks: CheckRanks) -> list[Any]:
+def _wait_for_welcome(
+    client: AgentClient, setup: Setup, deadline_s: float, offline_timeout_s: float, check_ranks: CheckRanks
+) -> list[Any]:
     """Return what the agent has received, from the Welcome on."""
     reason = "It has not answered yet"
     logged_reason = None
@@ -103,22 +110,25 @@ def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float, chec
         if events:
             return events
         for outage in (item for item in items if isinstance(item, StreamLost)):
-            if outage.refusal is RefusalKind.PAUSED:
-                log_pause(outage.reason)
-                return _wait_through_pause(client, setup, check_ranks)
+            if outage.refusal in WAITING_REFUSALS:
+                wait = JoinWait(setup.address, offline_timeout_s)
+                wait.receive(items, time.monotonic())
+                return _wait_through_pause(client, setup, wait, check_ranks)
             reason = outage.reason or reason
     raise SyncerGoneError(f"no syncer answers at {setup.address}. {reason}")
 
 
-def _wait_through_pause(client: AgentClient, setup: Setup, check_ranks: CheckRanks) -> list[Any]:
-    """Wait for the Welcome without a time limit, and show the launcher that this is no hang. SIGTERM still works."""
+def _wait_through_pause(client: AgentClient, setup: Setup, wait: JoinWait, check_ranks: CheckRanks) -> list[Any]:
+    """Wait in a pause or as a spare, and show the launcher that this is no hang. SIGTERM still works."""
     activity = ActivityReporter()
     with closing(Termination()) as termination:
         termination.watch()
         while termination.deadline_ns is None:
-            events = _from_welcome_on(client.wait(PAUSED_WAKE_S), setup)
+            items = client.wait(PAUSED_WAKE_S)
+            events = _from_welcome_on(items, setup)
             if events:
                 return events
+            wait.receive(items, time.monotonic())
             activity.report(was_merged=False)
             check_ranks(termination)
     raise SystemExit(EXIT_TERMINATED)

@@ -6,12 +6,21 @@ from collections.abc import Sequence
 from typing import Any
 
 from atoll.common.script_events import NOT_ON_THE_TAPE, RunPaused, report_event, report_line
-from atoll.common.units import format_quantity
+from atoll.common.units import duration, format_quantity
 from atoll.learner.machine.events import WaitCause
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.method.weighting import APART_STEPS
 from atoll.policy.notice_rules import LOST_SHARE_MIN, is_power_of_two
-from atoll.protocol.messages import RUN_PAUSED, Advice, AdviceKind, Outcome, RefusalKind, SeedProgress, Welcome
+from atoll.protocol.messages import (
+    RUN_PAUSED,
+    WAITING_REFUSALS,
+    Advice,
+    AdviceKind,
+    Outcome,
+    RefusalKind,
+    SeedProgress,
+    Welcome,
+)
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 from atoll.protocol.site_link.agent_messages import MessageReceived, StreamLost
@@ -26,6 +35,18 @@ def log_pause(reason: str) -> None:
     _log.warning("%s; this learner waits without training", reason)
 
 
+def log_wait_at_end(timeout_s: float, *, is_offline: bool) -> None:
+    """Report that this learner has trained to the run's estimated end, and why the run does not end."""
+    cause = "the syncer does not answer, and may have finished" if is_offline else "its last merges are late"
+    _log.warning(
+        "by this site's count the run is complete, but %s; this learner waits without training for up to %s "
+        "(offline_timeout_s)",
+        cause,
+        duration(timeout_s),
+        extra=NOT_ON_THE_TAPE,
+    )
+
+
 class ConnectionLog:
     """Logs what the agent reports, before the state machine handles it."""
 
@@ -35,7 +56,7 @@ class ConnectionLog:
         self._refusal_count = 0
         self._is_shard_offline = False
         self._is_long_outage_logged = False
-        self._is_paused = False
+        self._pause_reason: str | None = None
         self.store_fails = False
         self.joined = False
         """False until the learner has joined. Until then `join` reports problems itself."""
@@ -66,14 +87,14 @@ class ConnectionLog:
             self._on_refusal(message.reason)
 
     def _on_welcome(self) -> None:
-        if self._is_paused:
+        if self._pause_reason is not None:
             _log.warning("the run continues")
         elif self._outage is not None and self.joined:
             what = "is reached again" if self._outage.of_agent else "is back"
             _log.warning("the syncer at %s %s", self._address, what)
         self._outage = None
         self.store_fails = False
-        self._is_paused = False
+        self._pause_reason = None
 
     def _on_advice(self, advice: Advice) -> None:
         if advice.kind is AdviceKind.PAUSED:
@@ -86,9 +107,9 @@ class ConnectionLog:
             self.store_fails = advice.kind is AdviceKind.STORE_FAILS
 
     def _on_pause(self, reason: str) -> None:
-        if not self._is_paused:
+        if reason != self._pause_reason:
             log_pause(reason)
-        self._is_paused = True
+        self._pause_reason = reason
 
     def log_long_outage(self, *, may_lose_work: bool) -> None:
         """Log once per outage that the run may no longer keep this learner's work."""
@@ -114,13 +135,16 @@ class ConnectionLog:
         """Log a lost connection once, and again if a syncer answers but refuses. `AgentClient` logs a lost agent."""
         earlier = self._outage
         self._outage = outage
-        if outage.refusal is RefusalKind.PAUSED:
+        if outage.refusal in WAITING_REFUSALS:
             self._on_pause(outage.reason)
             return
         is_logged = earlier is not None and (earlier.refusal, earlier.of_agent) == (outage.refusal, outage.of_agent)
         if not self.joined or is_logged or outage.of_agent:
             return
-        if self._is_paused:
+        was_spare = earlier is not None and earlier.refusal is RefusalKind.SPARE
+        if was_spare and outage.refusal is None:
+            _log.warning("the syncer at %s does not answer this spare, so the run may be over", self._address)
+        if self._pause_reason is not None:
             if outage.refusal is not None:
                 _log.warning("the run was paused, and now %s refuses this learner (%s)", self._address, outage.reason)
             return
@@ -283,6 +307,9 @@ def warn_of_leaving(
     if not ledger.tokens or reason == ReasonCode.DIVERGED:  # Divergence raises an error of its own.
         return
     pending = pending_tokens(sizes, ledger)
+    if not pending and reason is ReasonCode.INTERRUPTED:  # A pause has merged all of it.
+        _log.warning("learner %s leaves at %.0f%% of the run; all its work is merged", name, 100 * progress)
+        return
     remedy = f"; {cause}" if cause else ""
     if reason is ReasonCode.LEFT:
         remedy += "; to take part to the end, go over the data again until step() is False"

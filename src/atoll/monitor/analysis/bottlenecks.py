@@ -15,6 +15,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.monitor.view.states import ObservedState
 from atoll.protocol.config import RunConfig
+from atoll.protocol.problems import SLOW_SYNCER, ProblemKind
 from atoll.protocol.reasons import ReasonCode
 from atoll.tensors.bits import BITS
 
@@ -112,6 +113,11 @@ def _find_cause(
         overlap = ceil(OVERLAP_SHARE * interval)
         remedy = f"start the next run with --set interval={interval} --set overlap={overlap}"
         return "very short steps", f"{round_text}, and {merge_text}; {remedy}"
+    if _is_slowed_by_syncer(view):  # Its own transfers and round trips then look like those of a slow link.
+        return (
+            "a slow syncer",
+            f"{round_text}, and even that is the syncer's limit; give it more cores, or a faster store",
+        )
     due_text = f"one is due every {_format_time(slot_ns)}; {_link_remedy(view.config)}"
     if merged:
         upload_ns = median(contributor.upload_ns for contributor in merged)
@@ -121,6 +127,16 @@ def _find_cause(
         return "a slow link", f"no upload arrives in time, and {due_text}"
     remedy = "it needs a faster link or shorter pauses"
     return "late updates", f"{round_text}, which is too often for its downlink, its round trip or its pauses; {remedy}"
+
+
+def _is_slowed_by_syncer(view: RunView) -> bool:
+    """Return whether the interval is stretched now, and the syncer has named itself as the cause."""
+    assert view.config is not None
+    traffic = view.timeline.traffic
+    if traffic is None or traffic.stretch <= view.config.usual_stretch:
+        return False
+    causes = (problem.subject for problem in view.alerts.problems if problem.kind is ProblemKind.INTERVAL)
+    return SLOW_SYNCER in causes
 
 
 def _sufficient_interval(view: RunView, round_ns: float, merge_ns: float) -> int:

@@ -11,6 +11,7 @@ ENTRIES_MAX = 256
 HARMFUL_KINDS = (
     ProblemKind.FILES,
     ProblemKind.SKIPPED_STEPS,
+    ProblemKind.INTERVAL,
     ProblemKind.REPEATS,
     ProblemKind.LEARNING_RATE,
     ProblemKind.OPTIMIZER,

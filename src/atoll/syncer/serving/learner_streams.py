@@ -2,7 +2,16 @@
 
 from dataclasses import replace
 
-from atoll.protocol.messages import Advice, RefusalKind, Refuse, SessionId, ShardsAt, SyncerMessage, Welcome
+from atoll.protocol.messages import (
+    WAITING_REFUSALS,
+    Advice,
+    RefusalKind,
+    Refuse,
+    SessionId,
+    ShardsAt,
+    SyncerMessage,
+    Welcome,
+)
 from atoll.protocol.sites import site_of_name
 from atoll.protocol.validation import one_line
 from atoll.syncer.serving.control_service import ControlService, ControlStream
@@ -12,7 +21,7 @@ from atoll.syncer.shard.host import ShardHost
 
 UNLOGGED_KINDS = (RefusalKind.EVICTED, RefusalKind.TICKET, RefusalKind.NEW_PLAN)
 """Refusals that the user has already been notified of, or has asked for."""
-UNRECORDED_KINDS = (RefusalKind.FINISHED, RefusalKind.PAUSED, RefusalKind.REPLACED, RefusalKind.DATA)
+UNRECORDED_KINDS = (RefusalKind.FINISHED, *WAITING_REFUSALS, RefusalKind.REPLACED, RefusalKind.DATA)
 """Refusals that only follow from the state of a session or of the run, which the status shows anyway."""
 
 

@@ -21,7 +21,7 @@ class ProblemPublisher:
         if current == self._published:
             return
         for key, problem in current.items():
-            if key not in self._published:
+            if key not in self._published and not problem.is_past:
                 self._ctx.notice(str(problem))
         self._published = dict(current)
         message = self._message()

@@ -106,7 +106,7 @@ class TrainingMessages:
         member.timings = report.timings
         member.link = report.link
         member.pace.record_send_time(report.sent_ns, self._ctx.now_ns, self._ctx.config.heartbeat_interval_ns)
-        self._roster.record_steps(member, report.counters.steps, waiting=False)
+        self._roster.record_steps(member, report.counters.steps, waiting=report.is_waiting)
         self._fragments.follow_lr(report.lr, has_trained=member.setup.lr > 0)
         new_steps = self._roster.record_report(member, report.counters.steps)
         self._fleet.record_report(member, new_steps)
@@ -117,6 +117,9 @@ class TrainingMessages:
         report_repeats(self._ctx, self._roster)
         self._slots.progress.count_passes(member, report.passes)
         self._slots.count_steps(member, new_steps)
+        member.position.has_stopped = report.is_waiting
+        if report.is_waiting:
+            self._slots.answer_wait(member)
 
     def _announce_changes(self, member: Member) -> None:
         """Send a learner its new factors at once. With a small batch, the next slot may be many of its steps away."""

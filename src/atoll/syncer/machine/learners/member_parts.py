@@ -12,7 +12,7 @@ from atoll.method.weighting import Work
 from atoll.plan.site_changes import SiteChanges
 from atoll.protocol.config import STEPS_MAX, RunConfig
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
-from atoll.protocol.messages import Draw, Outcome
+from atoll.protocol.messages import Draw, Outcome, Reading
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 
@@ -171,6 +171,10 @@ class RunPosition:
     """Its steps per pass, in its first report that has passes; 0 until then."""
     checkpoint_step: int = 0
     """The number for checkpoints in its newest report."""
+    reading: Reading | None = None
+    """The newest reading of the run's progress for this learner."""
+    has_stopped: bool = False
+    """Whether its newest report says that it waits, and the syncer has not told it to go on."""
 
     def record_passes(self, passes: float, steps: int) -> float:
         """Record the cumulative passes and steps of a report, and return the increase in passes."""

@@ -100,7 +100,9 @@ class Shares:
         if ratio is None:
             self.dismiss(hello.name)
             return None
-        can_all_follow = all(map(_can_follow, [hello.recipe, *(member.setup.recipe for member in others)]))
+        # A restarted syncer knows a site's recipe only once that site has connected.
+        known_recipes = [member.setup.recipe for member in others if member.setup.model_settings is not None]
+        can_all_follow = all(map(_can_follow, [hello.recipe, *known_recipes]))
         remedy = "use a smaller micro-batch or fewer data-parallel ranks"
         if not can_all_follow:
             remedy = "state the batch in `join`, and pass elastic=True there or start all sites with `atoll run`"
@@ -109,7 +111,7 @@ class Shares:
             f"{ratio:.2g} times the recipe's; for smaller shares, {remedy}"
         )
         self._record_spare(hello.name, text)
-        return Refuse(RefusalKind.PAUSED, text)
+        return Refuse(RefusalKind.SPARE, text)
 
     def _record_spare(self, name: str, text: str) -> None:
         if name not in self._spares:

@@ -13,8 +13,8 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 
 PAUSE_MAX_NS = 5_000_000_000
 """Longest wait for uploads in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
-RESTART_WAIT_NS = 300_000_000_000
-"""Longest wait for the last uploads before a new recipe. Its command waits twice as long for the pause."""
+UPLOADS_WAIT_NS = 300_000_000_000
+"""Longest wait for the last uploads before the owner's pause. The command for a new recipe waits twice as long."""
 JOIN_WAIT_NS = 5_000_000_000
 """Time for which the run stays open after all scripts have stopped, in case one of them joins again."""
 
@@ -41,7 +41,7 @@ class EarlyEnd:
         self._end_at_ns: int | None = None
         self._holds_sites = False
         self._uploads_by_ns: int | None = None
-        """End of the wait for the sites' last uploads, with which a pause for a new recipe begins."""
+        """End of the wait for the sites' last uploads, with which the owner's pause begins."""
         self._awaits_recovery = False
         """Whether those uploads are not requested yet, because a site may hold the only copy of the model (R12)."""
         self.has_restarted_sites = False
@@ -49,13 +49,17 @@ class EarlyEnd:
         """Whether the syncer is about to exit. The machine ignores all further events."""
 
     def pause(self, *, holds_sites: bool, restarts_sites: bool = False) -> None:
-        """Pause once the slots in progress and the work of learners that have left are merged."""
+        """Pause once the slots in progress are merged, and the work of learners that leave or are held."""
+        is_first_request = self._uploads_by_ns is None and not self._slots.pausing
         self._holds_sites |= holds_sites
         can_merge = self._finish.phase is Phase.RUNNING and not (self._slots.pausing or self._ctx.config.locked)
         if restarts_sites and can_merge:
             self.has_restarted_sites = True
-            self._uploads_by_ns = self._ctx.now_ns + RESTART_WAIT_NS
+            self._uploads_by_ns = self._ctx.now_ns + UPLOADS_WAIT_NS
             self._awaits_recovery = bool(self._fragments.lost)
+        elif holds_sites and can_merge and is_first_request and not self._fragments.lost:
+            self._slots.is_flushing = True
+            self._uploads_by_ns = self._ctx.now_ns + UPLOADS_WAIT_NS
         else:
             self._uploads_by_ns = None
             self._slots.pausing = True
@@ -65,7 +69,7 @@ class EarlyEnd:
 
     def send_pause(self, member: Member) -> None:
         """Make a learner wait if an operator is pausing the run. The checkpoint may take minutes (R50)."""
-        if self._uploads_by_ns is not None:
+        if self._uploads_by_ns is not None and self.has_restarted_sites:
             if not self._awaits_recovery:
                 self._ctx.send(member.stream, Advice(RESTART_FOR_PLAN.message, AdviceKind.RESTART))
         elif self._holds_sites:
@@ -74,16 +78,7 @@ class EarlyEnd:
     def advance(self) -> bool:
         """Pause or end the run if that is due. Return whether anything changed."""
         if self._uploads_by_ns is not None:
-            if self._awaits_recovery and not self._fragments.lost:
-                self._awaits_recovery = False
-                for member in self._roster:
-                    self.send_pause(member)
-                return True
-            is_waiting = self._awaits_recovery or self._expects_uploads()
-            if is_waiting and self._ctx.now_ns < self._uploads_by_ns:
-                return False
-            self.pause(holds_sites=True)
-            return True
+            return self._collect_uploads(self._uploads_by_ns)
         if self._pause_by_ns is None:
             return self._end_without_learners()
         merging = self._slots.merging
@@ -100,8 +95,27 @@ class EarlyEnd:
             self._ctx.act(Paused())
         return False
 
+    def _collect_uploads(self, until_ns: int) -> bool:
+        """Merge the sites' last work, and then go on with the pause. Return whether anything changed."""
+        if self._awaits_recovery and not self._fragments.lost:
+            self._awaits_recovery = False
+            for member in self._roster:
+                self.send_pause(member)
+            return True
+        is_waiting = self._awaits_recovery or self._expects_uploads()
+        if is_waiting and self._ctx.now_ns < until_ns:
+            return self._slots.is_flushing and self._slots.merge_flushed()
+        self.pause(holds_sites=True)
+        return True
+
     def _expects_uploads(self) -> bool:
-        """Return whether a learner that trains has yet to leave, or its agent to upload. A stalled one may be hung."""
+        """Return whether a learner that trains, or the agent of one that has left, has yet to upload its last work.
+
+        A stalled learner may be hung, so the run does not wait for it.
+        """
+        if not self.has_restarted_sites:
+            can_merge = self._finish.phase is Phase.RUNNING and not self._fragments.lost
+            return can_merge and self._slots.has_work_to_flush()
         is_training = any(member.training for member in self._roster)
         return is_training or any(member.reachable for member in self._roster.uploaders())
 

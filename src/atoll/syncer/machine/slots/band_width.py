@@ -98,8 +98,17 @@ class BandWidth:
             ns_per_work = max(ns_per_work, WORK_NS_MIN)
         bands_ns = ns_per_work * self._work[band_rows].span(cores)
         merge_ns = bands_ns + usual.rest_ns * self._ctx.cores / cores
-        commit_ns = median(self._commits_ns or [0])
-        return MERGE_SPARE * (self._config.fragments * merge_ns + self._commit_waits * commit_ns)
+        return MERGE_SPARE * (self._config.fragments * merge_ns + self._commit_waits * self._commit_ns())
+
+    def _commit_ns(self) -> float:
+        return median(self._commits_ns or [0])
+
+    def describe_shortest_round(self) -> str:
+        """Return what limits the syncer most: its store or its merges."""
+        busy_ns = self.shortest_round_ns() / MERGE_SPARE
+        if 2 * self._commit_waits * self._commit_ns() > busy_ns:
+            return f"the store needs {self._commit_ns() / 1e9:.3g} s for each write"
+        return f"the syncer needs {busy_ns / 1e9:.3g} s to merge a round"
 
     def _median_timing(self) -> _Timing:
         """Return the median of each time. Unlike means, medians ignore a single stall."""

@@ -1,4 +1,4 @@
-"""Reports a syncer that limits its run, and what it would need.
+"""Reports a stretched interval with its cause, and what a syncer that limits its run would need.
 
 A slow syncer first narrows its bands, and then lengthens the interval. Both raise the loss.
 """
@@ -9,7 +9,7 @@ from statistics import median
 
 from atoll.common.state_machine import YOUNG
 from atoll.protocol.config import SECOND_NS, SHARDS_MAX
-from atoll.protocol.problems import Problem
+from atoll.protocol.problems import SLOW_SYNCER, Problem, ProblemKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import MergeDone
 from atoll.syncer.machine.slots.band_width import BandWidth
@@ -26,7 +26,7 @@ NO_CORES_REMEDY = "more cores would not be enough, but faster ones, a faster sto
 
 
 class Capacity:
-    """Keeps one problem up to date."""
+    """Keeps one problem about the syncer up to date, and one about the longest interval so far."""
 
     def __init__(self, ctx: Context, bands: BandWidth) -> None:
         self._ctx = ctx
@@ -34,6 +34,8 @@ class Capacity:
         self._merges: deque[MergeDone] = deque(maxlen=max(YOUNG, ctx.config.fragments))
         self._reported: tuple[int, int] | None = None
         """The stretch and the band width that the current problem describes."""
+        self._longest_stretch = ctx.config.usual_stretch
+        self._longest_interval: Problem | None = None
 
     def record_merge(self, merge: MergeDone) -> None:
         self._merges.append(merge)
@@ -44,11 +46,39 @@ class Capacity:
         settings = traffic.stretch, traffic.band_rows
         if settings == self._reported:  # Estimates vary from slot to slot, and each new text costs a tape line.
             return
+        if traffic.stretch > self._longest_stretch:
+            self._longest_stretch = traffic.stretch
+            self._longest_interval = self._past_interval(round_ns)
         problem = self._long_interval(round_ns)
+        self._ctx.set_problem("interval", self._longest_interval if problem is None else None)
         if problem is None:
             problem = self._narrow_bands(traffic.stretch * round_ns)
         self._reported = None if problem is None else settings
         self._ctx.set_problem("capacity", problem)
+
+    def _are_transfers_slow(self) -> bool:
+        return bool(self._merges) and median(merge.transfer_load for merge in self._merges) >= BUSY_LOAD
+
+    def _are_merges_slow(self, round_ns: float) -> bool:
+        return self._bands.shortest_round_ns() > (self._ctx.traffic.stretch - 1) * round_ns
+
+    def _describe_interval(self) -> str:
+        config = self._ctx.config
+        steps = self._ctx.traffic.stretch * config.interval
+        return f"{steps} steps instead of {config.usual_stretch * config.interval}"
+
+    def _past_interval(self, round_ns: float) -> Problem:
+        """Return a note for the summary. It raises no alert, because a run with slow links is meant to adapt."""
+        subject = SLOW_SYNCER
+        if self._are_merges_slow(round_ns):
+            cause = self._bands.describe_shortest_round()
+        elif self._are_transfers_slow():
+            cause = "the syncer cannot move the model's bytes faster"
+        else:
+            subject = "link"
+            cause = self._ctx.traffic.stretch_reason
+        text = f"the interval grew to {self._describe_interval()}, which may raise the loss; the cause was that {cause}"
+        return Problem(text, None, kind=ProblemKind.INTERVAL, subject=subject)
 
     def _long_interval(self, round_ns: float) -> Problem | None:
         config = self._ctx.config
@@ -56,14 +86,14 @@ class Capacity:
         usual_round_ns = config.usual_stretch * round_ns
         if stretch <= config.usual_stretch or usual_round_ns < ROUND_MIN_NS:
             return None
-        if self._merges and median(merge.transfer_load for merge in self._merges) >= BUSY_LOAD:
+        if self._are_transfers_slow():
             remedy = self._transfer_remedy(ceil(stretch / config.usual_stretch))
-        elif self._bands.shortest_round_ns() > (stretch - 1) * round_ns:
+        elif self._are_merges_slow(round_ns):
             remedy = self._cores_remedy(self._bands.cores_needed(usual_round_ns))
         else:
             return None  # A learner's link is the cause.
-        intervals = f"{stretch * config.interval} steps instead of {config.usual_stretch * config.interval}"
-        return Problem(f"the syncer is so slow that it merges every {intervals}", remedy)
+        cause = f"the syncer is so slow that it merges every {self._describe_interval()}"
+        return Problem(cause, remedy, kind=ProblemKind.INTERVAL, subject=SLOW_SYNCER)
 
     def _transfer_remedy(self, speedup: int) -> str:
         """Advise more cores only if they can bring the whole speedup. One thread moves all bytes of a shard."""

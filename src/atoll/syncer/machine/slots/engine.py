@@ -46,6 +46,16 @@ def _has_announced(member: Member, number: int) -> bool:
     return any(contribution.announce.slot >= number for contribution in member.open.values())
 
 
+def _has_flushed(member: Member, number: int, fragment: int) -> bool:
+    """Return whether a learner has stopped, and has nothing more to upload for slot `number` of this fragment."""
+    if not member.position.has_stopped:
+        return False
+    contribution = member.open.get(fragment)
+    if contribution is None:
+        return not member.account.unsettled(fragment)
+    return contribution.announce.slot > number or (contribution.announce.slot == number and contribution.complete)
+
+
 def _waits_for_memory_of(number: int, members: Iterable[Member]) -> bool:
     """Return whether all uploads to slot `number` are complete, while later ones are held."""
     offered = (contribution for member in members for contribution in member.open.values())
@@ -118,6 +128,8 @@ class SlotEngine:
         """Progress at the newest closed slot."""
         self.pausing = False
         """Whether no new slot may open, because the syncer is about to exit."""
+        self.is_flushing = False
+        """Whether the learners stop for a pause, and upload their unmerged work."""
         self._without_quorum: list[Member] | None = None
         """The result of `Roster.ready` at the last check that found no quorum.
 
@@ -162,6 +174,7 @@ class SlotEngine:
             self.progress.done = old.rescaled(self.progress.done, length)
             self._closed_progress = old.rescaled(self._closed_progress, length)
             self.last = self._slot_limit(self.reached, self.progress.done)
+            self.progress.drop_readings()
 
     def begin_at(self, progress: float) -> None:
         """Begin at the progress of earlier training."""
@@ -206,6 +219,11 @@ class SlotEngine:
         self.progress.count_steps(member, new_steps)
         if self.progress.votes([member]):
             self._timing.record_vote()
+
+    def answer_wait(self, member: Member) -> None:
+        """Let a learner go on if it has stopped at an end that the run has not reached (R33)."""
+        if not (self.is_flushing or self.pausing) and self.progress.release(member, self._timing.step_ns()):
+            self.send_pace(member)
 
     def _count_votes(self, number: int) -> int:
         """Return how many ready learners are due for a slot.
@@ -262,6 +280,25 @@ class SlotEngine:
                 if blocks_upload or needs_memory or not is_uploading:
                     contributions.append(contribution)
         return self._close_next_for(contributions)
+
+    def has_work_to_flush(self) -> bool:
+        """Return whether a ready learner still trains or has unmerged work, and a slot is left for that."""
+        slot_max = min(self.last, self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments)
+        has_work = any(member.unmerged_tokens or not member.position.has_stopped for member in self._roster.ready())
+        return has_work and self.reached < slot_max
+
+    def merge_flushed(self) -> bool:
+        """Open and close the next slot once all ready learners have stopped and offered their work for it (R50).
+
+        Returns whether a slot closed.
+        """
+        number = self.reached + 1
+        fragment = self._config.fragment_of(number)
+        ready = self._roster.ready()
+        if self._is_backed_up(fragment) or not all(_has_flushed(member, number, fragment) for member in ready):
+            return False
+        offered = (contribution for member in ready for contribution in member.open.values())
+        return self._close_next_for(offered)
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum, to get these contributions merged. Return whether it closed.

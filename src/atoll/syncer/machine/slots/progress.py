@@ -9,16 +9,19 @@ Learners and monitors receive progress as a number from 0 to 1, and never derive
 """
 
 from collections.abc import Callable, Iterable
+from math import ceil
 
+from atoll.common.limits import COUNT_MAX
 from atoll.method.token_units import stride_of
 from atoll.method.weighting import FRESH_ROUNDS
 from atoll.policy.notice_rules import HARMFUL_OUTAGE_SHARE
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
-from atoll.protocol.messages import Progress
+from atoll.protocol.messages import Progress, Reading
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.slots import rules
+from atoll.syncer.machine.slots.speeds import FleetSpeed
 from atoll.syncer.machine.weights.backlog import Backlog
 
 BUDGETED_ROUNDS = 2
@@ -46,8 +49,8 @@ class RunProgress:
         """Steps that learners made between their last slot and their exit, and that the clock does not include yet."""
         self._slot_progress = 0.0
         """The share of a token budget that the newest slot has added."""
-        self._recipe_progress_per_ns = 0.0
-        """The speed at which the fleet spends the token budget of a recipe; 0 in other runs."""
+        self._looks_spent = False
+        """Whether a reading since the newest slot has found a token budget spent."""
         self._backlog_steps = 0
         """Steps of the run during recent outages, or in the round before. Their merges take a few rounds."""
         self._backlog_until_steps = 0
@@ -105,7 +108,7 @@ class RunProgress:
         if not self.length.tokens:
             return self.all_epochs_read
         # Counting the tokens of a large fleet after every report is slow, so that begins two slots before the end.
-        is_near_end = self.done + 2 * self._slot_progress >= 1
+        is_near_end = self._looks_spent or self.done + 2 * self._slot_progress >= 1
         return is_near_end and self._spent_share(step_ns()) >= 1
 
     def count_steps(self, member: Member, new_steps: int) -> None:
@@ -185,31 +188,48 @@ class RunProgress:
         config = self._config
         votes = self.votes(self._roster.ready())
         slots = self.stretch if needed else self._count_last_steps()
+        kept_share = 1.0
         if 0 < needed <= len(votes) and not config.locked:
             # The votes are sorted, so this is the highest clock that `needed` learners have reached.
-            quorum_clock = votes[-needed]
-            slots = min((quorum_clock - self.steps) // config.slot_steps, self._slots_left)
+            slots = (votes[-needed] - self.steps) // config.slot_steps
+            kept_share = self._backlog.kept_share((slots - self.stretch) * config.slot_steps)
+            if kept_share == 1:
+                slots = min(slots, self._slots_left)
         unmerged_slots = slots - self.stretch if needed else 0
-        if unmerged_slots >= self.stretch * config.fragments:
+        if unmerged_slots >= self.stretch * config.fragments or kept_share < 1:
             self._backlog.begin(number, unmerged_slots * config.slot_steps)
         self._track_backlog(slots)
+        self._count_toward_length(slots, kept_share, step_ns)  # Like `is_complete`, it needs the old clocks.
         self.steps += slots * config.slot_steps
         for member in self._roster:
             if not member.ready:  # Others have covered this time, so the steps that it took offline must not count.
                 member.position.clock = 0
             elif not member.pace.catching_up:  # A learner that outruns the quorum must not save up steps.
                 member.position.clock = min(member.position.clock, self.steps)
-        if self.length.steps:
-            slots_done = self._slots - self._slots_left + slots
-            self.done = slots_done / self._slots
-        elif self.length.epochs:
-            self.done = 1.0 if self.all_epochs_read else self.epochs / self.length.epochs
-        else:
-            self._spend_budget(step_ns)
+        self._take_readings()
         # A backlog expires between slots, so that `is_complete` and the slot that it opens count the same tokens.
         if self.steps >= self._backlog_until_steps:
             self._backlog_steps = 0
         return slots
+
+    def _count_toward_length(self, slots: int, kept_share: float, step_ns: int) -> None:
+        """Update the progress for a slot that covers this many. Only the kept share of its work counts (R43)."""
+        length = self.length
+        if length.steps:
+            kept_slots = min(ceil(kept_share * slots), self._slots_left)
+            self.done = (self._slots - self._slots_left + kept_slots) / self._slots
+        elif length.epochs:
+            new_epochs = self.epochs - self.done * length.epochs
+            self.epochs -= (1 - kept_share) * new_epochs
+            self.done = self._epochs_share()
+        else:
+            done = max(self.done, min(self._spent_share(step_ns), 1.0))
+            self._slot_progress = done - self.done
+            self._looks_spent = False
+            self.done = done
+
+    def _epochs_share(self) -> float:
+        return 1.0 if self.all_epochs_read else self.epochs / self.length.epochs
 
     def _track_backlog(self, slots: int) -> None:
         """Record an outage if the clock is about to advance by more than a round."""
@@ -225,10 +245,10 @@ class RunProgress:
         The run does not extend itself, because its GPUs may be booked for a fixed time.
         """
         length = self.length
-        lost_share = steps / self.total_steps()
-        if not lost_share:  # A restarted syncer has measured no speeds yet.
-            lost_share = steps * done_before / max(1, self.steps - steps)
-        if length.tokens and self._backlog.doomed_tokens():  # Only one learner's steps have spent the budget.
+        speed = self._speed()
+        shares = [speed.fleet_per_step(member) * member.position.stride for member in self._roster.ready()]
+        lost_share = steps * min(shares)  # The fastest learners set the run's clock.
+        if self._backlog.doomed_tokens():  # Only one learner's steps count toward the length.
             lost_share = min(lost_share, self.done - done_before)
         remedy = "extend the run"
         if lost_share:
@@ -243,15 +263,6 @@ class RunProgress:
             f"{event}. These count toward the run's length, but improve the model much less than merged steps; to make "
             f"up for them, {remedy}"
         )
-
-    def _spend_budget(self, step_ns: int) -> None:
-        """Update the progress of a run whose length is given in tokens."""
-        done = max(self.done, min(self._spent_share(step_ns), 1.0))
-        self._slot_progress = done - self.done
-        self.done = done
-        if self._ctx.plan.batch_tokens:
-            tokens_per_ns = sum(member.tokens_per_ns for member in self._roster.ready())
-            self._recipe_progress_per_ns = tokens_per_ns / self.length.tokens
 
     def _spent_share(self, step_ns: int) -> float:
         trained = self._roster.settled_tokens() + self._unmerged_tokens(step_ns)
@@ -270,23 +281,62 @@ class RunProgress:
         for member in self._roster.ready():
             # Nobody could upload during an outage, so that work is not overdue. It is measured in steps, because the
             # step times of a restarted syncer are unreliable.
-            backlog_tokens = self._backlog_steps * member.position.stride * member.batch_tokens
+            backlog_steps = self._backlog_steps + max(0, member.position.clock - self.steps)
+            backlog_tokens = backlog_steps * member.position.stride * member.batch_tokens
             tokens_max = member.tokens_per_ns * lag_max_ns + backlog_tokens
             total_tokens += min(member.unmerged_tokens - doomed_tokens.get(member.session, 0.0), tokens_max)
         return total_tokens
 
-    def message(self, member: Member, done: float) -> Progress:
-        """Return the message that gives a learner the run's progress, and how much each of its steps adds to it.
+    # ------------------------------------------------------------ readings
 
-        Between two messages, an online learner counts only its own tokens, as the others may have failed.
-        """
+    def _speed(self) -> FleetSpeed:
+        return FleetSpeed(self._roster.ready(), self.length, has_private_data=self._ctx.fleet.private)
+
+    def _has_heard_all(self) -> bool:
+        """Return whether the ready learners' reports are up to date. Otherwise a reading would be too low."""
+        timers = (member.pace for member in self._roster.ready())
+        return not any(timer.catching_up or timer.reported_at_ns is None for timer in timers)
+
+    def _take_readings(self) -> None:
+        if self._has_heard_all():
+            speed = self._speed()
+            for member in self._roster:
+                member.position.reading = _reading_for(member, self.done, speed)
+
+    def drop_readings(self) -> None:
+        """Forget the readings, because the length has changed. Learners convert their own."""
+        for member in self._roster:
+            member.position.reading = None
+
+    def release(self, member: Member, step_ns: int) -> bool:
+        """Return whether a learner that has stopped at its estimated end must go on. If so, it has a new reading."""
+        if not self._has_heard_all():
+            return False
+        if self.length.steps:
+            done = round(self.done + max(0, member.position.clock - self.steps) / self.length.steps, 12)
+        elif self.length.epochs:
+            done = self._epochs_share()
+        else:
+            done = max(self.done, self._spent_share(step_ns))
+            self._looks_spent = done >= 1
+        if done >= 1:
+            return False
+        member.position.reading = _reading_for(member, done, self._speed())
+        member.position.has_stopped = False
+        return True
+
+    def message(self, member: Member, done: float) -> Progress:
+        """Return the message that gives a learner the run's progress, and the changes to its batch and optimizer."""
         position = member.position
         is_slowest = position.passes > 0 and position.epochs <= self.epochs
         changes = changes_for(self._ctx, member)
         batch = member.setup.elastic_batch
+        reading = position.reading
+        if reading is None and not member.pace.reported_steps:
+            reading = _reading_for(member, self.done, self._speed())._replace(steps=0)
         return Progress(
             done,
-            self._per_step(member),
+            reading,
             self.length,
             self.epochs,
             position.passes,
@@ -296,17 +346,14 @@ class RunProgress:
             batch_ratio=changes.translation.batch_ratio,
             lr_scale=changes.translation.lr_scale,
             rollbacks=self._ctx.rollbacks,
-            fleet_per_step=self._recipe_progress_per_ns * member.pace.recent_step_ns,
             checkpoint_step=self._roster.checkpoint_steps.highest,
             accumulation=0 if batch is None else batch.accumulation,
             batch_divisor=changes.batch_divisor,
             must_restart=member.setup.must_restart,
-            adoption_slot=self._backlog.adoption_slot,
         )
 
-    def _per_step(self, member: Member) -> float:
-        """Return the progress that one step of this learner adds to the run."""
-        if self.length.steps:
-            return 1 / (self.length.steps * member.position.stride)
-        # In a run by epochs, the length in steps is infinite here. The learner adds its own passes instead.
-        return 1 / self.length.in_steps(member.batch_tokens, 0)
+
+def _reading_for(member: Member, done: float, speed: FleetSpeed) -> Reading:
+    # A learner that is not ready may have trained without counting, so it counts on from the reading's arrival.
+    steps = member.account.received.steps if member.ready else COUNT_MAX
+    return Reading(done, steps, speed.own_per_step(member), speed.fleet_per_step(member))

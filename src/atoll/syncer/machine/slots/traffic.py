@@ -13,7 +13,7 @@ from atoll.policy.link_fit import LinkFit, decisive_link, describe
 from atoll.protocol.messages import LinkSpeed
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.slots.band_width import MERGE_SPARE, BandWidth
+from atoll.syncer.machine.slots.band_width import BandWidth
 from atoll.syncer.machine.slots.capacity import Capacity
 from atoll.syncer.machine.slots.hysteresis import SPARE, Hysteresis
 from atoll.syncer.machine.slots.progress import RunProgress
@@ -95,7 +95,7 @@ class TrafficControl:
         link_ns, limit = self._fit.shortest_round(member.link)
         merging_ns = self.bands.shortest_round_ns()
         needs = [(link_ns, _cause(member, limit))]
-        needs += [(merging_ns, f"the syncer needs {merging_ns / MERGE_SPARE / 1e9:.3g} s to merge a round")]
+        needs += [(merging_ns, self.bands.describe_shortest_round())]
         if self._config.usual_stretch > 1:
             weakest = max(ready, key=lambda member: self._fine_fit.shortest_round(member.link))
             link_ns, limit = self._fine_fit.shortest_round(weakest.link)

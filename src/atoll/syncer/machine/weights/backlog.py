@@ -6,7 +6,7 @@ learners, by their unmerged tokens, and each merge takes only the shares of thos
 equal learners return, and two make the first slot, that merge takes two thirds of a step, and a later one the rest.
 
 After a long outage, the learners' models are so far apart that their mean is far worse than any of them. The run then
-*adopts* the model of one learner, which gets the whole step. The others' work is dropped, and spends no token budget.
+*adopts* the model of one learner, which gets the whole step. The others' work is dropped, and is trained again.
 """
 
 from collections.abc import Sequence
@@ -47,8 +47,6 @@ class Backlog:
         """Whether the outage was so long that the run takes over one learner's model."""
         self.adopted: SessionId | None = None
         """The session whose model the run is adopting."""
-        self.adoption_slot = 0
-        """The slot that has ended the newest outage whose work the run drops; 0 if there was none."""
 
     def restore(self, slot: int, adoption: Adoption | None) -> None:
         """Continue at the newest slot after a restart of the syncer, which counts as an outage too."""
@@ -57,22 +55,30 @@ class Backlog:
             self._slot = adoption.slot
             self.adopted = adoption.session
         self.begin(slot)
-        if adoption is not None and self._adopts:
-            self.adoption_slot = adoption.slot
+
+    def kept_share(self, steps: int) -> float:
+        """Return the share of the ready learners' unmerged work that the run keeps after an outage of this length."""
+        tokens = [member.unmerged_tokens for member in self._roster.ready()]
+        if not self._are_models_apart(steps) or not any(tokens):
+            return 1.0
+        return max(tokens) / sum(tokens)
+
+    def _are_models_apart(self, steps: int) -> bool:
+        config = self._ctx.config
+        return steps >= APART_STEPS and not (self._ctx.fleet.private or config.weighting == "paper" or config.locked)
 
     def begin(self, slot: int, steps: int = 0) -> None:
         """Record that an outage ends with this slot. `steps` is its length, or 0 if that is unknown."""
         config = self._ctx.config
         if config.weighting == "paper" or config.locked:
             return
-        are_models_apart = steps >= APART_STEPS and not self._ctx.fleet.private
+        are_models_apart = self._are_models_apart(steps)
         continues_last_outage = slot < self._slot + OPEN_ROUNDS * config.fragments
         self._adopts = are_models_apart or (self._adopts and continues_last_outage)
         if are_models_apart or not self._adopts:
             self.adopted = None
         if are_models_apart:
             self._shares = {}
-            self.adoption_slot = slot
         self._slot = slot
         self._steps = {member.session: member.account.received.steps for member in self._roster.with_settling()}
         self._tokens = {member.session: member.account.received.tokens for member in self._roster.with_settling()}

@@ -1,0 +1,154 @@
+"""An outage or a slow syncer may delay the end, but changes neither the budget nor the schedule (R33)."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from atoll.protocol.config import Length
+from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.problems import ProblemKind
+from atoll.storage.tape.records import NoticeLine, ProblemsLine, SlotLine
+from simulator.specs import MS, LearnerSpec, S
+from tests.simulation.world import World
+
+STEPS = 400
+BATCH = 3000
+SEEDS = [1, 2, 3]
+OUTAGES = ["store", "syncer", "frozen"]
+UNITS = ["recipe", *Length._fields]
+
+
+def cases(combinations, *, quick) -> list:
+    return [pytest.param(*case, marks=() if case in quick else pytest.mark.slow) for case in combinations]
+
+
+def run_of(unit: str, seed: int = 1, *, steps: int = STEPS, steps_ms=(100, 100, 100), **settings) -> World:
+    """Return a run whose length is this many steps of three sites."""
+    recipe = DeclaredRecipe(steps * BATCH, BATCH, 1000, 3) if unit == "recipe" else None
+    learners = [
+        LearnerSpec(name=f"l{index}", step_ns=step_ms * MS, tokens=1000, recipe=recipe, batches=3 * steps)
+        for index, step_ms in enumerate(steps_ms)
+    ]
+    length = {} if recipe else {unit: getattr(Length(steps, steps * BATCH, 1.0), unit)}
+    return World(seed=seed, learners=learners, expected=3, fragments=8, **({"steps": 0} | length | settings))
+
+
+def train_to(world: World, progress: float) -> None:
+    world.run_until(lambda: any(each.machine.progress >= progress for each in world.sessions), limit_s=900)
+
+
+def interrupt(world: World, kind: str, for_s: int) -> None:
+    if kind == "store":
+        world.syncer.disk.full = True
+        world.clock.call_after(for_s * S, lambda: setattr(world.syncer.disk, "full", False))
+    elif kind == "frozen":
+        world.syncer.sleep()
+        world.clock.call_after(for_s * S, world.syncer.wake)
+    else:
+        world.syncer.die(for_s * S)
+
+
+def pass_time(world: World, span_s: float) -> None:
+    until_ns = world.clock.now_ns + span_s * S
+    world.run_until(lambda: world.clock.now_ns >= until_ns, limit_s=span_s + 10)
+
+
+def trained_share(world: World) -> float:
+    return sum(each.machine.ledger.tokens for each in world.sessions) / (STEPS * BATCH)
+
+
+def kept_share(world: World, steps: int = STEPS) -> float:
+    lines = world.records(SlotLine)
+    kept = [each.c_tokens for line in lines for each in line.merged if line.adopted in (None, each.id.session)]
+    return sum(kept) / world.config.fragments / (steps * BATCH)
+
+
+@pytest.mark.parametrize(
+    ("unit", "kind", "seed"),
+    cases(product(UNITS, OUTAGES, SEEDS), quick=[("recipe", "store", 1), ("epochs", "syncer", 1)]),
+)
+def test_outage_beyond_the_end__keeps_the_schedule__and_sites_wait(unit: str, kind: str, seed: int) -> None:
+    world = run_of(unit, seed)
+    train_to(world, 0.6)
+    interrupt(world, kind, 90)
+    pass_time(world, 8)
+    assert [each.machine.progress for each in world.sessions] == pytest.approx([trained_share(world)] * 3, abs=0.02)
+    pass_time(world, 80)
+    assert [(each.cause, each.blocked) for each in world.sessions] == [("budget", True)] * 3
+    world.run()
+    assert kept_share(world) == pytest.approx(1, abs=0.02)
+    assert trained_share(world) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["store", "syncer"])
+@pytest.mark.parametrize("unit", ["tokens", "epochs"])
+def test_unequal_sites__stop_together(unit: str, kind: str) -> None:
+    world = run_of(unit, steps_ms=(50, 100, 400))
+    train_to(world, 0.5)
+    interrupt(world, kind, 40)
+    world.run()
+    assert kept_share(world) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("stretch_max", [1, 16])
+@pytest.mark.parametrize("unit", UNITS)
+def test_two_seconds_for_each_write__overspend_nothing(unit: str, seed: int, stretch_max: int) -> None:
+    world = run_of(unit, seed, steps=1500, steps_ms=(10, 10, 10), commit_ns=2 * S, stretch_max=stretch_max)
+    world.run()
+    assert kept_share(world, 1500) == pytest.approx(1, abs=0.02)
+
+
+def test_stretched_interval__stays_a_problem__with_its_cause() -> None:
+    world = run_of("recipe", steps=800, steps_ms=(20, 20, 20), commit_ns=500 * MS, stretch_max=16)
+    world.run()
+    [problem] = [each for each in world.records(ProblemsLine)[-1].problems if each.kind is ProblemKind.INTERVAL]
+    assert "the store needs 0.5 s for each write" in problem.cause
+
+
+@pytest.mark.parametrize(
+    ("unit", "kind"), cases(product(["recipe", "tokens", "epochs"], ["store", "syncer"]), quick=[("tokens", "store")])
+)
+def test_peers_that_die_in_an_outage__set_the_schedule_back(unit: str, kind: str) -> None:
+    world = run_of(unit)
+    train_to(world, 0.6)
+    interrupt(world, kind, 30)
+    pass_time(world, 5)
+    world.crash("l1")
+    world.crash("l2")
+    survivor = world.sessions[0].machine
+    world.run_until(lambda: survivor.progress == 1, limit_s=30)
+    world.run_until(lambda: survivor.progress < 1, limit_s=60)
+    assert survivor.progress == pytest.approx(trained_share(world), abs=0.04), "a round of their work is lost"
+    world.run()
+    assert (trained_share if unit == "epochs" else kept_share)(world) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("for_s", [120, 600])
+@pytest.mark.parametrize("kind", ["store", "syncer"])
+@pytest.mark.parametrize("unit", UNITS)
+def test_dropped_work__is_trained_again__for_every_kind_of_length(unit: str, kind: str, for_s: int) -> None:
+    world = run_of(unit, steps=1500)
+    train_to(world, 0.05)
+    interrupt(world, kind, for_s)
+    world.run()
+    assert any(line.adopted for line in world.records(SlotLine))
+    assert kept_share(world, 1500) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unit", ["recipe", "epochs"])
+def test_advice_after_a_restart__covers_the_work_of_all_sites(unit: str) -> None:
+    world = run_of(unit, interval=8)
+    train_to(world, 0.2)
+    interrupt(world, "syncer", 20)
+    world.run()
+    [text] = [line.text for line in world.records(NoticeLine) if "without merges" in line.text]
+    steps = int(text.split()[3])
+    advised = float(text.rpartition("=")[2].strip("`"))
+    assert advised / world.length.amount == pytest.approx(1 + steps / STEPS, abs=0.01)
