@@ -49,7 +49,7 @@ def train(steps=0, seq=0):
 
 tensors = [{"name": "w", "shape": [4], "dtype": "float32"}]
 fingerprint = hashlib.blake2b(b"w float32[4]", digest_size=16).hexdigest()
-say("Hello", protocol=28, run_id="", name="peer", generation=0, fingerprint=fingerprint, tensors=tensors)
+say("Hello", protocol=29, run_id="", name="peer", generation=0, fingerprint=fingerprint, tensors=tensors)
 channel = grpc.insecure_channel(":".join(sys.argv[1:]))
 control = channel.stream_stream("/atoll.Control/Session")
 for kind, body in (message for envelope in control(iter(outbox.get, None)) for message in unpack(envelope)["messages"]):
