@@ -40,7 +40,7 @@ class JoinOptions:
     name_wait_s: float | None = None
     """Seconds to wait for a name that is still in use. Default: 60 if torchrun has restarted the process, else 0."""
     offline_timeout_s: float = SYNCER_WAIT_NS / 1e9
-    """Seconds that `step` trains on without a syncer before it raises SyncerLostError. Default: one day."""
+    """Seconds that a learner trains or waits without a syncer before it raises an error. Default: one day."""
     buffers: str | tuple[str, ...] = "average"
     """Buffers that the run averages; all others stay with the learner. "average": all except queues and memory banks.
     "local": none. Or patterns of their names, such as `("*.running_*", "codebook")`."""
