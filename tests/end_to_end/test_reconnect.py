@@ -95,7 +95,7 @@ def restart(start: Callable[..., Process], run: Path, port: int, **settings: Any
 def test_another_run_at_the_old_address__is_warned_of__and_training_goes_on_to_its_end(start, tmp_path) -> None:
     first = start("syncer", settings={**FAST, "steps": 400, "learners": 1})
     port = first.expect("listening")["port"]
-    learner = start("learner", address=f"127.0.0.1:{port}", name="a")
+    learner = start("learner", address=f"127.0.0.1:{port}", name="a", offline_timeout_s=30.0)
     learner.expect("step", lambda line: line["n"] >= 8)
     first.kill()
     other = restart(start, tmp_path / "other", port, steps=400)

@@ -72,10 +72,11 @@ def test_store_vanishes__the_site_shows_the_outage_and_a_command_that_continues(
     syncer.kill()
     shutil.rmtree(run)
     assert any("does not answer" in line for line in site.stdout)
+    assert any("may have finished; this learner waits without training" in line for line in site.stdout)
     line = next(line for line in site.stdout if "its model is saved" in line)
-    assert "which may have finished without it" in (verdict := site.stdout.readline())
-    assert "is not restarted" in verdict
-    assert site.wait(60) == 1
+    assert site.poll() is None
+    site.terminate()
+    assert site.wait(60) == 143
     assert len(list((tmp_path / "site").glob("*.safetensors"))) == 1
     *words, placeholder = shlex.split(line.partition("continue with: atoll ")[2])
     assert placeholder == "YOUR_COMMAND"

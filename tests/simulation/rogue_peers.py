@@ -74,7 +74,7 @@ class Stranger:
         if self.kind == "replaced" and message.kind in ("finished", "settings", "other_plan", "new_plan"):
             self.answer = message.kind  # a restarted syncer may also be finished, full, or in a later stage
             return
-        if self.kind == "replaced" and message.kind == "paused" and "is a spare" in message.message:
+        if self.kind == "replaced" and message.kind == "spare":
             roster = self._world.syncer.core.roster
             assert roster.term > 1, "only a syncer that has begun again forgets sessions"
             assert not roster.newest_generation(self.name), "the syncer knows a newer session"
