@@ -13,7 +13,7 @@ import pytest
 from atoll.cli.main import main
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import read_tape
-from atoll.storage.tape.records import SessionEndLine
+from atoll.storage.tape.records import SessionEndLine, SlotLine
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
@@ -139,3 +139,33 @@ def test_a_spare__says_why_it_waits__and_steps_in(sites: Sites) -> None:
     sites.await_rows(spare, "b.0", 24)
     sites.finish(spare)
     assert sites.history("b.0") == [(24, 1)]
+
+
+def test_a_site_that_is_restarting_as_the_run_ends__is_stopped_at_once(sites: Sites, start_atoll) -> None:
+    ticket = (sites.folder / "run/ticket").read_text()
+    command = f"exec {sys.executable} {SCRIPT} program"
+    slow_restart = f"if [ -e started ]; then touch loading; sleep 600; fi; touch started; {command}"
+    first = start_atoll("run", "--", "sh", "-c", slow_restart, ATOLL_JOIN=ticket, ATOLL_NAME="a")
+    sites.await_rows(first, "a.0", 24)
+    second = sites.start("b", "program")
+    wait_for((sites.folder / "loading").exists, "the restart", of=first, deadline_s=DEADLINE_S)
+    sites.await_rows(second, "b.0", 12)
+    output, *_ = sites.finish(first, second)
+    assert "the run ended before a could join" in output
+    assert "does not answer" not in output
+
+
+def test_sigterm_in_a_pause__loses_no_step__of_one_rank_or_two(sites: Sites) -> None:
+    first = sites.start("a", "elastic", ranks=2)
+    second = sites.start("b", "elastic")
+    sites.await_rows(first, "a.1", 6)
+    sites.await_rows(second, "b.0", 12)
+    assert main(["pause", str(sites.folder / "run")]) == 0
+    for site in (first, second):
+        site.send_signal(signal.SIGTERM)
+        site.communicate(timeout=DEADLINE_S)
+    records = [entry.record for entry in read_tape(sites.folder / "run/tape")]
+    merges = [(line.fragment, each) for line in records if isinstance(line, SlotLine) for each in line.merged]
+    for name in "ab":
+        newest_steps = {fragment: each.own_step for fragment, each in merges if each.id.session.name == name}
+        assert set(newest_steps.values()) == {len(sites.steps(f"{name}.0"))}
