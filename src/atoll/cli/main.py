@@ -3,7 +3,6 @@
 Exit status: 0 success, 1 the run failed, 2 bad input (explained in one line), 3 a learner diverged, 130 interrupted.
 """
 
-import errno
 import importlib
 import os
 import sys
@@ -11,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 import click
 
+from atoll.common.files.store_errors import describe_error, is_temporary, remedy_for
 from atoll.common.foreign_text import WITH_TICKET
 from atoll.common.stdio import make_streams_safe, outlive_notices, silence
 from atoll.common.version import __version__
@@ -125,12 +125,11 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
     except BrokenPipeError:
         silence(sys.stdout)
         return EXIT_INTERRUPTED
-    except OSError as error:  # a path is too long, unreadable or circular, and no command has checked it
-        if error.filename is None:
+    except OSError as error:  # The store fails, or no command has checked a path that is too long or unreadable.
+        if error.filename is None and not is_temporary(error):
             raise
-        is_store = error.errno == errno.EAGAIN
-        remedy = "repeat the command once the store works" if is_store else "fix the path, or give another one"
-        _print_error(RunError(f"{error.filename}: {error.strerror}; {remedy}"))
+        remedy = remedy_for(error, "fix the path, or give another one")
+        _print_error(RunError(f"{describe_error(error)}; {remedy}"))
         return EXIT_BAD_INPUT
     return exit_status
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from atoll.cli.arguments import command
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, has_file
 from atoll.common.host.cores import usable_cores
 from atoll.common.limits import CORES_MAX
 from atoll.common.options import option, required
@@ -75,6 +75,6 @@ def _syncer_address(options: ShardCommand) -> str:
         for address in addresses_in(options.address):
             parse_target(address)
         return options.address
-    if not (options.run / TICKET_FILE).exists():
+    if not has_file(options.run / TICKET_FILE):
         raise ConfigError(f"no syncer has started in {options.run} yet; start it first, or give its --address")
     return ticket_in(options.run).address

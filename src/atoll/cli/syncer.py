@@ -6,11 +6,13 @@ from dataclasses import replace
 from functools import partial
 
 from atoll.cli.arguments import command
+from atoll.common.files.store_errors import wait_for_store
 from atoll.common.host.allocator import tune_allocator
 from atoll.common.host.open_files_limit import raise_limit
 from atoll.common.host.priority import yield_to_training
 from atoll.common.limits import CORES_MAX
 from atoll.common.python_process import atoll_command
+from atoll.common.stdio import warn
 from atoll.monitor.display.console import console_for
 from atoll.monitor.view.overview import keep_overview
 from atoll.protocol.channel import addresses_in, format_address, parse_address
@@ -33,19 +35,25 @@ def main(options: SyncerCommand) -> int:
         options = replace(options, listen=_with_fixed_port(options.listen))
     if options.restart:
         return _run_with_restarts(replace(options, restart=False))
-    if owner_of(options.run) is not None:
-        if is_unstarted_fork(options.run):
-            configure_fork(options.run, options.plan_options())
-        warn_of_ignored_options(options, options.run)
+    wait_for_store(partial(_check_existing_run, options), warn)
     tune_allocator()
     yield_to_training()  # Every thread that starts from now on inherits this priority.
     raise_limit()
     keep_overview(options.run)
-    service = SyncerService(options, partial(console_for, options))
+    service = wait_for_store(partial(SyncerService, options, partial(console_for, options)), warn)
     if options.metrics is not None:
         service.on_ready = _serve_metrics(options, options.metrics)
     gc.freeze()
     return service.run()
+
+
+def _check_existing_run(options: SyncerCommand) -> None:
+    """If the run exists, warn of the options that it ignores. A new fork takes its plan from them."""
+    if owner_of(options.run) is None:
+        return
+    if is_unstarted_fork(options.run):
+        configure_fork(options.run, options.plan_options())
+    warn_of_ignored_options(options, options.run)
 
 
 def _run_with_restarts(options: SyncerCommand) -> int:

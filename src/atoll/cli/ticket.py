@@ -14,11 +14,17 @@ from atoll.common.files.bucket import Location
 from atoll.common.limits import SITE_PATTERN, SITE_RULE
 from atoll.common.options import argument, option
 from atoll.common.units import interval_s
-from atoll.control.tickets import extend_ticket, issue_ticket, replace_owner_ticket, tickets_of
+from atoll.control.tickets import check_run, extend_ticket, issue_ticket, replace_owner_ticket, tickets_of
 from atoll.errors import ConfigError, RunError
-from atoll.protocol.sites import OWNER
+from atoll.protocol.sites import OWNER, is_owners_ticket
 from atoll.protocol.ticket import JOIN, TICKET_FILE, is_over
-from atoll.storage.directory.site_tickets import SiteTicket, TicketState, owner_ticket, write_site_ticket
+from atoll.storage.directory.site_tickets import (
+    SiteTicket,
+    TicketState,
+    owner_ticket,
+    read_site_file,
+    revoke_site_ticket,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,8 +68,8 @@ def add(options: Add) -> int:
     run = options.run
     site = options.site
     tickets = tickets_of(options.run)
-    if not re.fullmatch(SITE_PATTERN, site) or site == OWNER:
-        raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and not {OWNER!r}")
+    if not re.fullmatch(SITE_PATTERN, site) or is_owners_ticket(site):
+        raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and neither {OWNER!r} nor a local ticket's name")
     expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
     _make_output_private()
     if site in tickets and tickets[site].state == TicketState.VALID:
@@ -132,23 +138,27 @@ def revoke(options: Revoke) -> int:
     """Mark a site's ticket as revoked, or replace the owner's."""
     run = options.run
     site = options.site
-    tickets = tickets_of(options.run)
+    check_run(run)  # It reads no other site's ticket, so an unreadable one cannot delay this revocation.
     if site == OWNER:
-        replace_owner_ticket(run, key=options.key)
-        print(f"the owner's new ticket is in {run / TICKET_FILE}; with ATOLL_CREDENTIALS, change that too")
-        if options.key:  # The tickets of all sites trust the old key.
-            for ticket in tickets.values():
-                write_site_ticket(run, replace(ticket, state=TicketState.REVOKED))
-                if ticket.state != TicketState.REVOKED:
-                    print(f"site {ticket.site} needs a new ticket: atoll ticket add {run} {ticket.site}")
-    elif options.key:
+        _revoke_owner(run, key=options.key)
+        return 0
+    if options.key:
         raise ConfigError(f"--key is for the whole run, not for site {site[:40]!r}; use it with the site {OWNER}")
-    elif site in tickets:
-        write_site_ticket(run, replace(tickets[site], state=TicketState.REVOKED))
-        print(f"the ticket of site {site} is revoked")
-    else:
+    ticket = read_site_file(run, site)
+    if ticket is None:
         raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")
+    revoke_site_ticket(run, ticket)
+    print(f"the ticket of site {site} is revoked")
     return 0
+
+
+def _revoke_owner(run: Location, *, key: bool) -> None:
+    ended_tickets = tickets_of(run) if key else {}
+    replace_owner_ticket(run, key=key)
+    print(f"the owner's new ticket is in {run / TICKET_FILE}; with ATOLL_CREDENTIALS, change that too")
+    for site, ticket in ended_tickets.items():
+        if ticket.state != TicketState.REVOKED and not is_owners_ticket(site):
+            print(f"site {site} needs a new ticket: atoll ticket add {run} {site}")
 
 
 main = click.Group("ticket", [add, show, revoke], help="Add, extend, list or revoke the join tickets of other sites.")

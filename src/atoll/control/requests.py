@@ -6,6 +6,7 @@ takes the term, and runs the same handler itself.
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from atoll.common.files.bucket import is_present
@@ -183,5 +184,6 @@ def _ask_leader(run: StoredRun, changes: dict[str, int | float]) -> SettingsLine
                     )
                 watch.sleep()
     finally:
-        if pending_request(location) == request:
-            remove_request(location)
+        with suppress(OSError):  # This must not hide the answer, or the first error.
+            if pending_request(location) == request:
+                remove_request(location)

@@ -1,14 +1,20 @@
-"""`atoll ticket`: issues the tickets of sites, and replaces the owner's."""
+"""`atoll ticket`: issues the tickets of sites and of local scripts, and replaces the owner's."""
 
 import hmac
+import os
 import secrets
+import socket
 import time
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, local_folder
 from atoll.errors import RunError
 from atoll.protocol.sites import site_token
-from atoll.protocol.ticket import Ticket, ticket_in
+from atoll.protocol.ticket import Ticket
+from atoll.protocol.tls import Tls
 from atoll.storage.directory.process_registry import LAUNCHER, living_pids
 from atoll.storage.directory.run_directory import TAPE_FOLDER, RunDir, owner_of
 from atoll.storage.directory.site_tickets import (
@@ -16,30 +22,51 @@ from atoll.storage.directory.site_tickets import (
     SiteTicket,
     TicketState,
     digest_of,
+    list_sites,
     mark_revoked,
+    read_site_file,
     read_site_tickets,
+    revoke_site_ticket,
+    site_file,
     write_site_ticket,
 )
 from atoll.storage.tape.files import check_schema, is_written
 from atoll.syncer.persistence.takeover import ended_term
-from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, store_ticket, write_ticket
+from atoll.syncer.serving.credentials import (
+    Credentials,
+    new_certificate,
+    new_token,
+    present_ticket,
+    publish_ticket,
+    revoke_key,
+    write_ticket,
+)
 
 SECRET_BYTES = 20
 
 
-def tickets_of(run: Location) -> dict[str, SiteTicket]:
-    """Return the tickets by site. Raises RunError if `run` is not the directory of a run."""
+def check_run(run: Location) -> None:
+    """Raise RunError unless `run` is the directory of a run that this version can read."""
     if owner_of(run) is None:
         raise RunError(f"{run} is not the directory of a run; give the one that `atoll run` printed")
     check_schema(run / TAPE_FOLDER)
+
+
+def tickets_of(run: Location) -> dict[str, SiteTicket]:
+    """Return the tickets by site. Raises RunError if `run` is not the directory of a run."""
+    check_run(run)
     return {ticket.site: ticket for ticket in read_site_tickets(run, time.time())}
 
 
 def issue_ticket(run: Location, site: str, *, read_only: bool, expires_s: float) -> Ticket:
     """Store the digest of a new ticket for a site, and return the ticket."""
-    owner_ticket = ticket_in(run)
-    if len(tickets_of(run).keys() - {site}) >= SITES_MAX:
+    owner_ticket = present_ticket(run)
+    tickets = tickets_of(run)
+    if len(tickets.keys() - {site}) >= SITES_MAX:
         raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
+    replaced = tickets.get(site)
+    if replaced is not None and replaced.digest:  # Otherwise a late write could bring it back.
+        mark_revoked(run, replaced.digest)
     salt = secrets.token_hex(16)
     token = _token_of(site, salt, owner_ticket)
     stored = SiteTicket(site, digest_of(token), read_only, expires_s, TicketState.VALID, time.time(), salt)
@@ -49,7 +76,7 @@ def issue_ticket(run: Location, site: str, *, read_only: bool, expires_s: float)
 
 def extend_ticket(run: Location, stored: SiteTicket) -> Ticket | None:
     """Store a site's ticket with its new expiry. Return it, unless the owner's was replaced since it was issued."""
-    owner_ticket = ticket_in(run)
+    owner_ticket = present_ticket(run)
     write_site_ticket(run, stored)
     token = _token_of(stored.site, stored.salt, owner_ticket)
     return replace(owner_ticket, token=token) if digest_of(token) == stored.digest else None
@@ -60,22 +87,55 @@ def _token_of(site: str, salt: str, owner_ticket: Ticket) -> str:
     return site_token(site, secret[:SECRET_BYTES].hex())
 
 
+@contextmanager
+def local_token(run: Location) -> Iterator[str]:
+    """Yield a token for the scripts of one `atoll run`, which is revoked after the block.
+
+    Scripts may log their environment, so they get a ticket of their own. The owner can revoke it like a site's, and can
+    replace the run's ticket without ending them.
+    """
+    place = f"{socket.gethostname()}:{os.path.realpath(local_folder(run))}"
+    prefix = f"local-{zlib.crc32(os.fsencode(place)):08x}-"
+    for name in list_sites(run).sites:
+        if name.startswith(prefix):  # An earlier `atoll run` was killed here.
+            _remove_local_ticket(run, name)
+    name = prefix + secrets.token_hex(4)
+    token = f"{name}/{secrets.token_hex(SECRET_BYTES)}"
+    write_site_ticket(run, SiteTicket(name, digest_of(token), False, 0.0, TicketState.VALID, time.time()))
+    try:
+        yield token
+    finally:
+        with suppress(OSError):  # The next start here revokes it.
+            _remove_local_ticket(run, name)
+
+
+def _remove_local_ticket(run: Location, name: str) -> None:
+    ticket = read_site_file(run, name)
+    if ticket is not None and ticket.digest:
+        mark_revoked(run, ticket.digest)
+    site_file(run, name).unlink(missing_ok=True)
+
+
 def replace_owner_ticket(run: Location, *, key: bool) -> None:
-    """Give the owner a new token. Without `key`, the certificate stays, and with it the tickets of all sites."""
-    owner_ticket = ticket_in(run)
-    if owner_ticket.certificate and not key:  # The run's own processes keep their token, which follows from the key.
+    """Give the owner a new token. With `key`, also replace the certificate, and revoke all tickets that trust it."""
+    owner_ticket = present_ticket(run)
+    if owner_ticket.certificate and not key:  # The run's shards keep their token, which follows from the key.
         mark_revoked(run, digest_of(owner_ticket.token))
-        store_ticket(run, str(replace(owner_ticket, token=new_token())))
+        publish_ticket(run, owner_ticket)
         return
     secret = "key" if owner_ticket.certificate else "token"
     if LAUNCHER in living_pids(run):
-        raise RunError(f"the learners of this run's `atoll run` use its {secret}; first end it with Ctrl-C")
+        raise RunError(f"this run's `atoll run` uses its {secret}; first end it with Ctrl-C")
     last_term = None if is_written(run / TAPE_FOLDER) else ended_term(run)
     if last_term is None:
         raise RunError(f"the run's syncer and shards use its {secret}; first pause the run: atoll pause {run}")
     with RunDir(run, owner_ticket.run_id).holding_term(last_term):  # Waiting syncers then load the new ticket.
         mark_revoked(run, digest_of(owner_ticket.token))
+        if key:
+            for ticket in read_site_tickets(run, time.time()):
+                revoke_site_ticket(run, ticket)
+        tls = Tls()
         if owner_ticket.certificate:
-            credentials = Credentials(owner_ticket.token, new_certificate())
-            owner_ticket = write_ticket(run, owner_ticket.run_id, owner_ticket.address, credentials)
-        store_ticket(run, str(replace(owner_ticket, token=new_token())))
+            revoke_key(run, owner_ticket)
+            tls = new_certificate()
+        write_ticket(run, owner_ticket.run_id, owner_ticket.address, Credentials(new_token(), tls))

@@ -4,11 +4,11 @@ Only the user can tell whether the script or its config was edited meanwhile, so
 """
 
 import hashlib
-from contextlib import suppress
 from pathlib import Path
 
 from atoll.common.files.atomic_files import write_atomic
 from atoll.common.files.bucket import Location
+from atoll.common.files.store_errors import is_temporary
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.run_options import Run
@@ -48,9 +48,12 @@ def check_no_unfinished_run(options: Run, new_run_dir: Path) -> None:
 
 
 def _commands_of(run_dir: Path) -> list[str]:
-    with suppress(OSError):
+    try:
         return (run_dir / COMMANDS_FILE).read_text(errors="replace").split()
-    return []
+    except OSError as error:
+        if is_temporary(error):
+            raise
+        return []  # The folder holds no run, or that of another user.
 
 
 def _has_unfinished_training(run_dir: Path) -> bool:

@@ -12,6 +12,7 @@ from atoll.common.script_state import OWN_SYNCER
 from atoll.common.stdio import warn
 from atoll.common.units import count
 from atoll.control.stored_run import StoredRun
+from atoll.control.tickets import local_token
 from atoll.errors import RunError, is_installed
 from atoll.launcher.eval.evaluator import FIRST_RESULT
 from atoll.launcher.local_run import EXIT_OVER, LocalRun, OtherSites, report_failures
@@ -74,7 +75,6 @@ class PreparedRun:
     host: str
     port: int
     ticket: Ticket
-    """The run's ticket, but with the internal token, so that revoking it does not end this machine's learners."""
     has_other_syncer: bool
     """Whether a syncer on another machine leads the run, or stands by."""
     replayed_lines: int
@@ -108,9 +108,10 @@ def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
         prepared = _prepare(options, run_dir, run_id, console)
         record_command(run_dir, command_digest)
         _announce(prepared, console)
-        run = _create_processes(prepared, command, console)
-        with console.displaying():
-            exit_status = run.run()
+        with local_token(run_dir) as token:
+            run = _create_processes(prepared, command, console, token)
+            with console.displaying():
+                exit_status = run.run()
     return _report(run, run_dir, console, exit_status)
 
 
@@ -196,7 +197,7 @@ def _prepare(options: Run, run_dir: Location, run_id: str, console: Console) -> 
         run_dir=run_dir,
         host=host,
         port=port,
-        ticket=replace(ticket, token=credentials.internal_token),
+        ticket=ticket,
         has_other_syncer=has_waiting_syncer(run_dir) or ended_term(run_dir) is None,
         replayed_lines=replayed_lines,
     )
@@ -256,13 +257,13 @@ def _joining_command(options: Run, *, is_on_this_machine: bool) -> str:
 # ------------------------------------------------------------ supervise
 
 
-def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Console) -> LocalRun:
-    """Return the processes of the run, without starting them."""
+def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Console, token: str) -> LocalRun:
+    """Return the processes of the run, without starting them. Its scripts join with this token."""
     options = prepared.options
     run_dir = prepared.run_dir
     learners = options.learner_count()
     processes = Processes(run_dir=run_dir, environ=os.environ)
-    local_ticket = _local_ticket(prepared)
+    local_ticket = _local_ticket(prepared, token)
 
     evaluation = evaluation_command(options.eval)
     helpers = [] if evaluation is None else [processes.evaluation(evaluation, learners)]
@@ -299,7 +300,7 @@ def _local_address(prepared: PreparedRun) -> str:
     return format_address(local_host(prepared.host), prepared.port)
 
 
-def _local_ticket(prepared: PreparedRun) -> Ticket:
+def _local_ticket(prepared: PreparedRun, token: str) -> Ticket:
     """Return the ticket for this machine's learners.
 
     It has the syncer's local address, because the public one may be unreachable from here. Standbys stay in it.
@@ -308,7 +309,7 @@ def _local_ticket(prepared: PreparedRun) -> Ticket:
     public_addresses = addresses_in(prepared.ticket.address)
     if len(public_addresses) > 1 or prepared.has_other_syncer:  # One URL may lead to several syncers.
         addresses += public_addresses[: ADDRESSES_MAX - 1]
-    return replace(prepared.ticket, address=",".join(addresses))
+    return replace(prepared.ticket, address=",".join(addresses), token=token)
 
 
 def _tape_poller(prepared: PreparedRun, console: Console, *, has_evaluation: bool) -> TapePoller:

@@ -11,6 +11,9 @@ from atoll.common.limits import SITE_PATTERN
 OWNER = "owner"
 """Site of the ticket in the run's directory. Its learners have plain names."""
 SITE_TOKEN = re.compile(rf"site/({SITE_PATTERN})/.+")
+LOCAL_TICKET = re.compile(r"local-[0-9a-f]{8}-[0-9a-f]{8}")
+"""Name of the ticket that an `atoll run` gives its own scripts. They belong to the owner, so they have plain names."""
+LOCAL_TOKEN = re.compile(rf"({LOCAL_TICKET.pattern})/.+")
 
 
 def site_token(site: str, secret: str) -> str:
@@ -22,6 +25,17 @@ def site_of_token(token: str) -> str:
     """Return the site that a token claims to belong to."""
     found = SITE_TOKEN.fullmatch(token)
     return found[1] if found else OWNER
+
+
+def ticket_of_token(token: str) -> str:
+    """Return the name of the ticket that a token claims to belong to: that of its site, or a local one."""
+    found = LOCAL_TOKEN.fullmatch(token)
+    return found[1] if found else site_of_token(token)
+
+
+def is_owners_ticket(name: str) -> bool:
+    """Return whether the learners with this ticket belong to the owner."""
+    return name == OWNER or LOCAL_TICKET.fullmatch(name) is not None
 
 
 def name_at(name: str, site: str) -> str:

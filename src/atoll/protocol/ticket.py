@@ -22,6 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.common.files.bucket import Location, has_folder
+from atoll.common.files.store_errors import WAIT_FOR_STORE, is_temporary, read_start
 from atoll.common.foreign_text import TICKET_PREFIX
 from atoll.errors import ConfigError, JoinError
 from atoll.protocol.channel import addresses_in, check_text, is_url, load_token, parse_target, unreachable_remedy
@@ -222,7 +223,7 @@ def is_over(directory: str | Location) -> bool:
     """
     path = Path(directory) if isinstance(directory, str) else directory
     try:
-        return _ticket_file(path).read_bytes().strip() == OVER.encode()
+        return read_start(_ticket_file(path), FILE_BYTES_MAX).strip() == OVER.encode()
     except FileNotFoundError, NotADirectoryError:
         return False
 
@@ -240,16 +241,23 @@ def _ticket_file(path: Location) -> Location:
 
 
 def ticket_in(path: Location) -> Ticket:
-    """Read the ticket in a file or a run's directory. Raises JoinError if there is none, or ConfigError."""
-    file = path
+    """Read the ticket in a file or a run's directory. Raises JoinError if there is none right now, or ConfigError."""
     try:
-        file = _ticket_file(path)
-        with file.open("rb") as opened:
-            data = opened.read(FILE_BYTES_MAX)
+        return stored_ticket(path)
+    except OSError as error:
+        text = f"join ticket {str(path)!r} cannot be read: {error}"
+        if is_temporary(error):
+            raise JoinError(f"{text}; {WAIT_FOR_STORE}") from error
+        raise ConfigError(text) from error
+
+
+def stored_ticket(path: Location) -> Ticket:
+    """Like `ticket_in`, but an error of the store stays an OSError, so that nobody takes it for a missing ticket."""
+    file = _ticket_file(path)
+    try:
+        data = read_start(file, FILE_BYTES_MAX)
     except FileNotFoundError:
         raise JoinError(f"no syncer has written a join ticket to {file} yet; is it running?") from None
-    except OSError as error:
-        raise ConfigError(f"join ticket {str(file)!r} cannot be read: {error}") from error
     # A ticket is ASCII. UTF-16 only adds a byte order mark and zeros to that.
     text = data.decode("ascii", errors="ignore").replace("\0", "")
     if not text.strip():

@@ -4,12 +4,15 @@ One certificate, made by the user, serves the syncer and all shards. Learners ha
 Callers are authenticated by the token (protocol.channel).
 """
 
+import codecs
 import os
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from atoll.common.files.bucket import has_file
+from atoll.common.files.store_errors import read_start, remedy_for
 from atoll.errors import ConfigError
 
 CREDENTIALS = "ATOLL_CREDENTIALS"
@@ -62,18 +65,37 @@ def read_credential(name: str, environ: Mapping[str, str]) -> bytes:
     folder = environ.get(CREDENTIALS)
     if not folder:
         return b""
-    if not any(os.path.lexists(Path(folder, file_name)) for file_name in ("token", "certificate")):
-        raise ConfigError(f"{CREDENTIALS}={folder!r} has no file named token or certificate; give a folder with them")
     path = Path(folder, name)
-    if not os.path.lexists(path):
-        return b""
     try:
-        if not path.is_file():
+        if not any(_has_entry(Path(folder, file_name)) for file_name in ("token", "certificate")):
+            raise ConfigError(
+                f"{CREDENTIALS}={folder!r} has no file named token or certificate; give a folder with them"
+            )
+        if not _has_entry(path):
+            return b""
+        if not has_file(path):
             raise ConfigError(f"{path} in {CREDENTIALS} is not a regular file; replace it with one")
-        with path.open("rb") as file:
-            content = file.read(BYTES_MAX)
+        content = read_start(path, BYTES_MAX)
     except OSError as error:
-        raise ConfigError(f"{path} in {CREDENTIALS} cannot be read: {error.strerror}; make it readable") from error
+        remedy = remedy_for(error, "make it readable")
+        raise ConfigError(f"{path} in {CREDENTIALS} cannot be read: {error.strerror}; {remedy}") from error
+    content = _without_byte_order_mark(content)
     if not content.strip():  # an empty file must not turn off authentication or encryption
         raise ConfigError(f"{path} in {CREDENTIALS} is empty; put the {name} into it")
     return content
+
+
+def _has_entry(path: Path) -> bool:
+    """Return whether the name exists, even as a broken link. Raises OSError, which must not turn off encryption."""
+    try:
+        path.lstat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
+
+
+def _without_byte_order_mark(content: bytes) -> bytes:
+    """Return a text file as plain UTF-8. Windows editors add a mark, and PowerShell writes UTF-16."""
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content.decode("utf-16", errors="replace").encode()
+    return content.removeprefix(codecs.BOM_UTF8)

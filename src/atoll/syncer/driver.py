@@ -14,10 +14,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from atoll.common.files.store_errors import StoreRetry, is_store_away
 from atoll.common.script_events import report_line
 from atoll.common.state_machine import SetTimer
 from atoll.common.stdio import SafeCallbacks
-from atoll.errors import RunError
+from atoll.errors import AtollError, RunError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import Advice, LearnerMessage, Refuse
@@ -71,7 +72,6 @@ from atoll.syncer.open_files import reason_of
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened, run_line
 from atoll.syncer.persistence.held_term import HeldTerm
-from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.persistence.model_export import ModelExport, save_locally
 from atoll.syncer.persistence.tape_writer import TapeWriter
 from atoll.syncer.requests import RequestFile
@@ -124,7 +124,7 @@ class Leader(StreamListener):
         """Whether the owner has paused the run. Sites then wait; after a signal, they train on."""
         self._callbacks = SafeCallbacks()
         self._named_checkpoints: frozenset[str] = frozenset()
-        self._log_once = LogOnce(self._notice)
+        self._opening_retry = StoreRetry(lambda text: self._show(f"the run cannot begin yet: {text}"))
         self._throttled_log = ThrottledLog(self._show)
         self._workers: LocalWorkers | None = None
 
@@ -238,6 +238,7 @@ class Leader(StreamListener):
         """Watch the run's directory, the tickets' expiry, the free file descriptors and operators' requests."""
         run = self._options.run_dir
         was_gone = False
+        retry = StoreRetry(self._show)
         while True:
             await asyncio.sleep(POLL_S)
             is_gone = await asyncio.to_thread(self.held.is_directory_gone)  # A network disk may hang.
@@ -249,9 +250,18 @@ class Leader(StreamListener):
             shortage = self._server.reserve.shortage()
             if shortage is not None:  # The router waits for a descriptor silently.
                 self._throttled_log.write("descriptors:", f"new connections wait: {reason_of(shortage)}")
-            with suppress(OSError):  # The tape's writer reports a store that fails.
+            try:
                 await self._pause_if_requested()
-            await self._requests.poll()
+                await self._requests.poll()
+            except OSError as error:
+                await self._record_failure(retry, error)
+            else:
+                retry.record_success()
+
+    async def _record_failure(self, retry: StoreRetry, error: AtollError | OSError) -> None:
+        """Raise RunError once a file has failed for too long."""
+        is_away = await asyncio.to_thread(is_store_away, self._options.run_dir)
+        retry.record_failure(error, is_store_away=is_away)
 
     async def _look_for_standby(self) -> None:
         """Wait until the store shows a standby. Behind a web server, it has no address of its own in the tickets."""
@@ -373,8 +383,8 @@ class Leader(StreamListener):
         """Start the run with the model of its first learner, or refuse that learner."""
         try:
             result = await asyncio.to_thread(self._bootstrap.open_run, stream.hello)
-        except BlockingIOError as error:
-            self._log_once.report("the run cannot begin yet", error)
+        except (AtollError, OSError) as error:
+            await self._record_failure(self._opening_retry, error)
             stream.close()  # The learner tries again.
             return
         if self.lifetime.has_ended:

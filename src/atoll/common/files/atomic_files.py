@@ -17,17 +17,15 @@ from functools import partial
 from pathlib import Path
 
 from atoll.common.files.bucket import PARTS_AT_ONCE, BucketPath, Location, local_folder
+from atoll.common.files.store_errors import RETRY_S, STORE_WAIT_S, is_temporary, naming
 
 Data = bytes | bytearray | memoryview
 QUIET_S = 10.0
 """A file that was modified within this many seconds is assumed to have a writer."""
 LOCK_WAIT_S = 1.0
 """Seconds for which `try_lock` retries, because `is_locked` holds the lock for an instant."""
-TRANSIENT_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.ESTALE})
-"""Disk errors that may be temporary."""
-END_WAIT_S = 300.0
+END_WAIT_S = STORE_WAIT_S
 """Seconds for which the last files of a run wait for disk space."""
-RETRY_S = 1.0
 LARGE_BYTES = 16 * 1024 * 1024
 """`write_large` syncs after each chunk of this size."""
 TEMPORARY_NAME = re.compile(r"\..+\.[0-9a-f]{8}\.aside")
@@ -56,7 +54,7 @@ class WriteRetry:
 
     def should_retry(self, error: OSError) -> bool:
         """Return whether the error may be temporary, and there is time left."""
-        if error.errno not in TRANSIENT_ERRORS or time.monotonic() >= self._deadline_s:
+        if not is_temporary(error) or time.monotonic() >= self._deadline_s:
             return False
         if not self._has_warned:
             self._has_warned = True
@@ -83,7 +81,8 @@ def sync_directory(path: Location) -> bool:
         return True
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        with naming(path):
+            os.fsync(fd)
     except OSError as error:
         if error.errno not in UNSUPPORTED_ERRORS:
             raise
@@ -114,7 +113,7 @@ def write_atomic(path: Location, data: Data, *, sync: bool = True, private: bool
         path.put(bytes(data))
         return
     mode = 0o600 if private else 0o644
-    with temporary_beside(path) as temporary_path:
+    with naming(path), temporary_beside(path) as temporary_path:
         create_file(temporary_path, data, sync=sync, mode=mode)
         os.replace(temporary_path, path)
     if sync:
@@ -146,7 +145,7 @@ def create_exclusively(path: Location, data: Data) -> bool:
     """Create `path` with `data`, atomically and durably. Returns False, without changes, if it exists."""
     if isinstance(path, BucketPath):
         return path.create(bytes(data))
-    with temporary_beside(path) as temporary_path:
+    with naming(path), temporary_beside(path) as temporary_path:
         create_file(temporary_path, data)
         try:
             os.link(temporary_path, path)  # Unlike a rename, a link fails if `path` exists.
@@ -172,7 +171,7 @@ def write_large(path: Location, chunks: Iterable[Data], parts_at_once: int = PAR
     if isinstance(path, BucketPath):
         path.upload(chunks, parts_at_once)
         return
-    with path.open("wb", buffering=0) as file:
+    with naming(path), path.open("wb", buffering=0) as file:
         for chunk in chunks:
             write_all(file.fileno(), chunk)
             if len(chunk) >= LARGE_BYTES:

@@ -398,13 +398,6 @@ def is_bucket(text: str) -> bool:
     return text.partition("://")[0] in CREDENTIALS and "://" in text
 
 
-def is_unreachable(error: BaseException) -> bool:
-    """Return whether an error, or its cause, comes from a store that may work again later."""
-    if isinstance(error, BlockingIOError):
-        return True
-    return error.__cause__ is not None and is_unreachable(error.__cause__)
-
-
 def has_file(path: Location) -> bool:
     """Like `path.is_file()`, but raise OSError if the store cannot tell. Python's own method would return False."""
     return path.is_file() if isinstance(path, BucketPath) else S_ISREG(_mode_of(path))

@@ -3,6 +3,7 @@
 import msgspec
 
 from atoll.common.files.bucket import Location
+from atoll.common.files.store_errors import read_start
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 
@@ -19,8 +20,7 @@ def decode_json[T](data: bytes, kind: type[T]) -> T:
 
 def read_json[T](file: Location, kind: type[T], bytes_max: int = FILE_BYTES_MAX) -> T:
     """Return the value in a file. Raises OSError or msgspec.DecodeError."""
-    with file.open("rb") as opened:
-        data = opened.read(bytes_max + 1)
+    data = read_start(file, bytes_max + 1)
     if len(data) > bytes_max:
         raise msgspec.DecodeError(f"it has more than {bytes_max} bytes")
     return decode_json(data, kind)

@@ -9,7 +9,6 @@ The tape has the hash of each file, and files that it does not list are ignored.
 """
 
 import contextlib
-import errno
 import re
 from collections.abc import Callable, Container, Iterator
 from typing import BinaryIO, NamedTuple
@@ -21,6 +20,7 @@ from blake3 import blake3
 from atoll.common.files.atomic_files import LARGE_BYTES, Data, sync_directory, write_large
 from atoll.common.files.bucket import PARTS_AT_ONCE, Location
 from atoll.common.files.json_files import decode_json
+from atoll.common.files.store_errors import naming
 from atoll.errors import DamagedError
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER
 from atoll.storage.models.tensor_file import HEADER_BYTES, LENGTH_BYTES, TensorEntry, header_of, pad_header
@@ -87,11 +87,9 @@ def read_tensors(
         OSError: The store has failed, and another attempt may succeed.
     """
     try:
-        with path.open("rb") as file:
+        with naming(path), path.open("rb") as file:
             tensors = _read_if_intact(file, expected_hash, values_max, allocate)
-    except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.EIO, errno.EISDIR, errno.ENOTDIR):
-            raise
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
         raise DamagedError(f"{path} cannot be read: {error.strerror}") from error
     if tensors is None:
         raise DamagedError(f"{path} is truncated or damaged")
@@ -133,9 +131,10 @@ def _read_if_intact(
 def remove_files(run: Location, name: str, shard: int) -> None:
     """Remove one shard's files of a checkpoint. Raises OSError."""
     folder = run / CHECKPOINTS_FOLDER / name
-    with contextlib.suppress(FileNotFoundError):  # Another shard has removed the empty folder.
-        for path in folder.glob(f"*-{shard}.safetensors"):
-            path.unlink(missing_ok=True)
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # Another shard has removed the empty folder.
+        for path in folder.iterdir():
+            if path.name.endswith(f"-{shard}.safetensors"):
+                path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):  # This fails until all shards have removed their files.
         folder.rmdir()
 

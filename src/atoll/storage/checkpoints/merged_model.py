@@ -15,6 +15,7 @@ from typing import NamedTuple
 from safetensors import SafetensorError
 
 from atoll.common.files.bucket import Location, is_present
+from atoll.common.files.store_errors import is_temporary
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
@@ -187,7 +188,9 @@ def _holds_another_model(path: Path, model: MergedModel) -> bool:
     try:
         with open_weights(path) as weights:
             metadata = weights.metadata
-    except OSError, SafetensorError:
+    except (OSError, SafetensorError) as error:
+        if is_temporary(error):
+            raise
         # Keep a folder from `atoll export --like`, which has a config.json. Anything else is damaged or incomplete.
         return is_present(path / "config.json")
     if "versions" not in metadata:

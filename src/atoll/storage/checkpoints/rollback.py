@@ -20,7 +20,7 @@ from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import Reopening, end_sessions
 from atoll.storage.directory.operator_requests import remove_request
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, open_rundir
-from atoll.storage.directory.site_tickets import TicketState, read_site_tickets, write_site_ticket
+from atoll.storage.directory.site_tickets import read_site_tickets, revoke_site_ticket
 from atoll.storage.directory.terms import Term, check_term, newest_number
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import Tape, load_past
@@ -192,7 +192,7 @@ class IdleRun:
         if is_over(run) and any(isinstance(line, ReopenedLine) for line in lines):
             # All tickets have expired with the run. Without these files, the next syncer creates new credentials.
             for ticket in read_site_tickets(run, time.time()):
-                write_site_ticket(run, replace(ticket, state=TicketState.REVOKED))
+                revoke_site_ticket(run, ticket)
             (run / KEY_FILE).unlink(missing_ok=True)
             (run / EXPIRED_TICKET_FILE).unlink(missing_ok=True)
             (run / TICKET_FILE).unlink()

@@ -91,14 +91,17 @@ def ask_to_note(run_dir: Location, text: str) -> None:
 
 
 def pending_request(run_dir: Location) -> OperatorRequest | None:
-    """Return the pending request, or None. A damaged one is removed, but one that the store fails to read stays."""
+    """Return the pending request, or None. One that is damaged, or private to another user, is removed.
+
+    Raises OSError if the store fails.
+    """
     _refresh_names(run_dir)
     try:
         return read_json(run_dir / REQUEST_FILE, OperatorRequest, REQUEST_BYTES_MAX)
     except PermissionError, msgspec.DecodeError:  # It would block all later requests.
         remove_request(run_dir)
         return None
-    except OSError:  # There is none, or the store fails, and a later poll finds it.
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 

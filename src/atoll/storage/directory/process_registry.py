@@ -107,7 +107,7 @@ def read_listening(run_dir: Location) -> Listening | None:
     """
     try:
         return read_json(run_dir / LISTENING_FILE, Listening)
-    except FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError, msgspec.DecodeError:
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError, msgspec.DecodeError:
         return None
 
 

@@ -35,6 +35,7 @@ from atoll.common.files.atomic_files import (
 )
 from atoll.common.files.bucket import Location, has_folder, is_present, local_folder
 from atoll.common.files.json_files import decode_json
+from atoll.common.files.store_errors import naming, remedy_for
 from atoll.errors import AtollError, RunError
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.ticket import TICKET_FILE
@@ -178,7 +179,7 @@ def open_rundir(path: Location, run_id: str) -> RunDir:
             remove_temporary_files(local_folder(folder))
         sync_directory(path)
     except OSError as error:
-        raise RunError(f"directory {path} cannot be used: {error}; choose another") from error
+        raise RunError(f"directory {path} cannot be used: {error}; {remedy_for(error, 'choose another')}") from error
     return RunDir(path, run_id)
 
 
@@ -252,6 +253,13 @@ def check_file(file: Location, bytes_max: int) -> None:
         raise RunError(f"{file} has {stored.st_size} bytes; the limit is {bytes_max}, so restore it")
 
 
+def read_whole(file: Location, bytes_max: int) -> bytes:
+    """Return a file's content. Raises OSError, or RunError if `check_file` refuses it."""
+    with naming(file):
+        check_file(file, bytes_max)
+        return file.read_bytes()
+
+
 def check_version(path: Location) -> None:
     """Raise RunError if `path` holds a run from a version before 0.9."""
     file = path / SETTINGS_FILE
@@ -298,9 +306,14 @@ def read_settings(path: Location) -> dict[str, Value]:
             "where the run began. At another site, set ATOLL_JOIN, and give no directory"
         ) from error
     except (OSError, ValueError) as error:
-        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}; fix it, or restore it") from error
+        raise _unreadable(file, error) from error
     _refuse_old_run(settings, path)
     return settings
+
+
+def _unreadable(file: Location, error: Exception) -> RunError:
+    reason = " ".join(str(error).split())
+    return RunError(f"{file} cannot be read: {reason}; {remedy_for(error, 'fix it, or restore it')}")
 
 
 def layout_file(path: Location) -> Location:
@@ -312,15 +325,14 @@ def read_layout(path: Location) -> Layout | None:
     """Read the layout of the run in `path`; None before the first learner joined. Raises RunError if it is damaged."""
     file = layout_file(path)
     try:
-        check_file(file, LAYOUT_BYTES_MAX)
-        stored = decode_json(file.read_bytes(), LayoutFile)
+        stored = decode_json(read_whole(file, LAYOUT_BYTES_MAX), LayoutFile)
         layout = make_layout(stored.tensors, stored.fragments, stored.extra)
     except FileNotFoundError:
         return None
     except RunError:
         raise
     except (OSError, msgspec.DecodeError, AtollError) as error:
-        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}; fix it, or restore it") from error
+        raise _unreadable(file, error) from error
     if layout.fingerprint != stored.fingerprint:
         raise RunError(f"{file} is damaged: its fingerprint does not match its tensors")
     if stored.cut is not None and stored.cut != hash_of_cut(layout, stored.shards):
@@ -335,10 +347,9 @@ def read_model_settings(path: Location) -> str:
     """Return the model settings with which the run in `path` began, without cutting its model. Raises RunError."""
     file = layout_file(path)
     try:
-        check_file(file, LAYOUT_BYTES_MAX)
-        return decode_json(file.read_bytes(), LayoutFile).extra
+        return decode_json(read_whole(file, LAYOUT_BYTES_MAX), LayoutFile).extra
     except (OSError, msgspec.DecodeError) as error:
-        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}; fix it, or restore it") from error
+        raise _unreadable(file, error) from error
 
 
 def owner_of(path: Location) -> str | None:
@@ -358,7 +369,9 @@ def toml_bytes(values: Mapping[str, Value]) -> bytes:
 
 def read_toml(file: Location) -> dict[str, Any]:
     """Read a TOML file. Raises OSError or ValueError."""
-    text = os.fsdecode(file.read_bytes().removeprefix(codecs.BOM_UTF8))
+    with naming(file):
+        data = file.read_bytes()
+    text = os.fsdecode(data.removeprefix(codecs.BOM_UTF8))
     try:
         return tomllib.loads(text)
     except RecursionError:

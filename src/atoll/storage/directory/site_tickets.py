@@ -1,22 +1,26 @@
 """The tickets that `atoll ticket` has issued: one file per site in the run's directory.
 
 A file holds the digest of the token, and is not enough to join. The syncer reads the files every second.
+
+A revocation is a file of its own, `<digest>.revoked`, which is never changed or removed. So no write can undo it, not
+even one that began earlier and arrives later (R35).
 """
 
 import hashlib
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
 from atoll.common.files.atomic_files import sync_directory, write_atomic
 from atoll.common.files.bucket import Location, has_file
+from atoll.common.files.store_errors import read_start
 from atoll.common.limits import SITE_PATTERN, Word
 from atoll.protocol.sites import OWNER
 from atoll.protocol.validation import WireError, check
@@ -25,6 +29,7 @@ from atoll.storage.directory.run_directory import SITES_FOLDER
 SITES_MAX = 4096
 FILE_BYTES_MAX = 4096
 EXPIRES_MAX_S = 2**35
+REVOKED_SUFFIX = ".revoked"
 
 
 class TicketState(StrEnum):
@@ -34,7 +39,7 @@ class TicketState(StrEnum):
     REVOKED = "revoked"
     EXPIRED = "expired"
     DAMAGED = "damaged"
-    """Its file cannot be read."""
+    """Its file was read, and holds no ticket."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +63,10 @@ class SiteTicket:
         """The time at which the ticket expires, for people."""
         return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_s)) if self.expires_s else "never"
 
+    def unless_in(self, revoked: Container[str]) -> SiteTicket:
+        """Return the ticket, as revoked if its digest is among these."""
+        return replace(self, state=TicketState.REVOKED) if self.digest in revoked else self
+
     def at(self, now_s: float) -> SiteTicket:
         """Return the ticket with its state at this Unix time."""
         has_expired = 0 < self.expires_s <= now_s
@@ -77,65 +86,98 @@ def owner_ticket(digest: str) -> SiteTicket:
 
 
 def mark_revoked(run_dir: Location, digest: str) -> None:
-    """Record that a token of the owner is revoked. Otherwise ATOLL_CREDENTIALS would bring it back."""
+    """Record for good that the secret with this digest is revoked."""
     (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
-    write_atomic(run_dir / SITES_FOLDER / f"{digest}.revoked", b"")
+    write_atomic(run_dir / SITES_FOLDER / f"{digest}{REVOKED_SUFFIX}", b"")
     sync_directory(run_dir)
 
 
 def is_revoked(run_dir: Location, digest: str) -> bool:
-    """Return whether the owner has revoked its token with this digest. Raises OSError."""
-    return has_file(run_dir / SITES_FOLDER / f"{digest}.revoked")
+    """Return whether the secret with this digest is revoked. Raises OSError."""
+    return has_file(run_dir / SITES_FOLDER / f"{digest}{REVOKED_SUFFIX}")
+
+
+def revoke_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
+    """Revoke a site's ticket for good."""
+    if ticket.digest:  # A damaged file has none.
+        mark_revoked(run_dir, ticket.digest)
+    # A syncer of Atoll 0.12 may still be running, and reads only the site's own file.
+    write_site_ticket(run_dir, replace(ticket, state=TicketState.REVOKED))
 
 
 def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
     """Create or replace the file of a site, durably."""
     (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
-    write_atomic(run_dir / SITES_FOLDER / f"{ticket.site}.json", msgspec.json.encode(ticket) + b"\n")
+    write_atomic(site_file(run_dir, ticket.site), msgspec.json.encode(ticket) + b"\n")
     sync_directory(run_dir)
 
 
-def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
-    """Return a site's ticket, or None if it has none.
-
-    Args:
-        run_dir: The run's directory or bucket.
-        site: The site's name.
-        now_s: The Unix time, which decides whether the ticket has expired.
-        known: The ticket as it was last read. It is used during an I/O error, which must not lock a site out.
-
-    Raises:
-        BlockingIOError: The store is unreachable, and there is no `known` ticket.
-    """
-    damaged = SiteTicket(site, digest="", read_only=True, expires_s=0.0, state=TicketState.DAMAGED)
-    path = run_dir / SITES_FOLDER / f"{site}.json"
-    try:
-        if not re.fullmatch(SITE_PATTERN, site) or not has_file(path):
-            return None
-        with path.open("rb") as file:
-            ticket = msgspec.json.decode(file.read(FILE_BYTES_MAX).decode(), type=SiteTicket)
-        ticket = replace(ticket, site=site)  # The file's name decides, in case the file was copied.
-        check(ticket)
-    except msgspec.DecodeError, UnicodeDecodeError, WireError, RecursionError, PermissionError:
-        return damaged
-    except OSError as error:
-        if known is None and isinstance(error, BlockingIOError):
-            raise
-        ticket = damaged if known is None else known
-    if not 0 <= ticket.expires_s <= EXPIRES_MAX_S:
-        return damaged
-    return ticket.at(now_s)
+def site_file(run_dir: Location, site: str) -> Location:
+    return run_dir / SITES_FOLDER / f"{site}.json"
 
 
-def read_site_tickets(run_dir: Location, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
-    """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
+class SiteListing(NamedTuple):
+    """The names in the folder of tickets."""
+
+    sites: list[str]
+    """The sites that have a file, sorted."""
+    revoked: frozenset[str]
+    """The digests of all revoked secrets."""
+
+
+def list_sites(run_dir: Location) -> SiteListing:
+    """List the folder of tickets. Raises OSError, also if the run's directory is gone."""
     try:
         names = [path.name for path in (run_dir / SITES_FOLDER).iterdir()]
     except FileNotFoundError, NotADirectoryError:
+        _check_not_moved(run_dir)
         names = []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
-    tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
+    revoked = frozenset(name.removesuffix(REVOKED_SUFFIX) for name in names if name.endswith(REVOKED_SUFFIX))
+    return SiteListing(sites[:SITES_MAX], revoked)
+
+
+def read_site_file(run_dir: Location, site: str) -> SiteTicket | None:
+    """Return a site's ticket as it was stored, or None. It may be revoked or expired by now. Raises OSError."""
+    if not re.fullmatch(SITE_PATTERN, site):
+        return None
+    path = site_file(run_dir, site)
+    if not has_file(path):
+        _check_not_moved(run_dir)
+        return None
+    return _decode_ticket(site, read_start(path, FILE_BYTES_MAX))
+
+
+def _decode_ticket(site: str, data: bytes) -> SiteTicket:
+    damaged = SiteTicket(site, digest="", read_only=True, expires_s=0.0, state=TicketState.DAMAGED)
+    try:
+        ticket = msgspec.json.decode(data.decode(), type=SiteTicket)
+        ticket = replace(ticket, site=site)  # The file's name decides, in case the file was copied.
+        check(ticket)
+    except msgspec.DecodeError, UnicodeDecodeError, WireError, RecursionError:
+        return damaged
+    is_hexadecimal = re.fullmatch("[0-9a-f]*", ticket.digest) is not None  # The digest becomes part of a file's name.
+    return ticket if is_hexadecimal and 0 <= ticket.expires_s <= EXPIRES_MAX_S else damaged
+
+
+def _check_not_moved(run_dir: Location) -> None:
+    """Raise OSError if the run's directory is gone, so that its tickets do not count as deleted."""
     if isinstance(run_dir, Path):
-        # Raise OSError if the directory was moved during the read, so that its tickets are not reported as deleted.
         run_dir.stat()
-    return tuple(ticket for ticket in tickets if ticket is not None)
+
+
+def read_site_ticket(run_dir: Location, site: str, now_s: float) -> SiteTicket | None:
+    """Return a site's ticket with its state at this Unix time, or None if it has none. Raises OSError."""
+    ticket = read_site_file(run_dir, site)
+    if ticket is None:
+        return None
+    if is_revoked(run_dir, ticket.digest):
+        return replace(ticket, state=TicketState.REVOKED)
+    return ticket.at(now_s)
+
+
+def read_site_tickets(run_dir: Location, now_s: float) -> tuple[SiteTicket, ...]:
+    """Return all tickets with their states at this Unix time, sorted by site. Raises OSError."""
+    listing = list_sites(run_dir)
+    tickets = [read_site_file(run_dir, site) for site in listing.sites]
+    return tuple(ticket.unless_in(listing.revoked).at(now_s) for ticket in tickets if ticket is not None)

@@ -23,6 +23,7 @@ import msgspec
 from atoll.common.files.atomic_files import create_exclusively, write_atomic
 from atoll.common.files.bucket import Location, has_file
 from atoll.common.files.json_files import decode_json
+from atoll.common.files.store_errors import naming
 from atoll.errors import FencedError
 
 TERMS_FOLDER = "terms"
@@ -70,7 +71,7 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
     try:
         number = newest_number(run, known)
         # Opening the file makes a network file system refresh its cached times.
-        with _file(run, number).open("rb") as file:
+        with naming(_file(run, number)), _file(run, number).open("rb") as file:
             data = file.read(FILE_BYTES_MAX)
             beat_s = _file(run, number).stat().st_mtime
     except FileNotFoundError, NotADirectoryError:

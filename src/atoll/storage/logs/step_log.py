@@ -13,7 +13,8 @@ import time
 from collections import deque
 from pathlib import Path
 
-from atoll.common.files.atomic_files import TRANSIENT_ERRORS, write_all
+from atoll.common.files.atomic_files import write_all
+from atoll.common.files.store_errors import is_temporary
 from atoll.errors import ConfigError, RunError, check_local
 
 ROWS_MAX = 200_000
@@ -41,7 +42,7 @@ class StepLog:
         try:
             self._open()
         except OSError as error:
-            if error.errno not in TRANSIENT_ERRORS:
+            if not is_temporary(error):
                 why = error.strerror or error
                 raise RunError(f"step log {path} cannot be written: {why}; choose another") from error
             self._warn(error)

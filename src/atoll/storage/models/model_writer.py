@@ -193,7 +193,7 @@ def _remove_numbered(folder: Location) -> None:
     """Remove a model of several files, index first. Other files stay."""
     (folder / INDEX_FILE).unlink(missing_ok=True)
     sync_directory(folder)
-    paths: list[Location] = list(folder.glob("model-*"))
+    paths: list[Location] = list(folder.iterdir())
     for path in paths:
         if NUMBERED_FILE.fullmatch(path.name):
             path.unlink(missing_ok=True)

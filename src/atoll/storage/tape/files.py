@@ -23,6 +23,7 @@ import msgspec
 from atoll.common.files.atomic_files import QUIET_S, is_locked, sync_directory, try_lock, write_all, write_atomic
 from atoll.common.files.bucket import BucketPath, Location, is_present, local_folder
 from atoll.common.files.json_files import decode_json
+from atoll.common.files.store_errors import naming
 from atoll.common.limits import COUNT_MAX
 from atoll.common.version import __version__
 from atoll.errors import DamagedError, RunError
@@ -158,7 +159,7 @@ def check_schema(folder: Location) -> None:
 def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | None:
     """Return the name and head of the newest file whose head is complete. See `tape_files` for `lost`."""
     for name in sorted(_list_file_names(folder), reverse=True):
-        with (folder / name).open("rb") as file:
+        with naming(folder / name), (folder / name).open("rb") as file:
             line = file.readline(LINE_BYTES_MAX)
         if not line.endswith(b"\n"):
             continue  # the file's writer died while creating it
@@ -277,7 +278,7 @@ def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = STILL_GRO
     """Yield the complete lines of one file, from the offset `start_bytes` up to `size_bytes` or its end."""
     offset = start_bytes
     upgrade = Upgrade(path.parent.parent)
-    with path.open("rb") as file:
+    with naming(path), path.open("rb") as file:
         file.seek(start_bytes)
         while size_bytes == STILL_GROWING or offset < size_bytes:
             line = file.readline(LINE_BYTES_MAX)

@@ -171,7 +171,7 @@ class Loaded:
     damaged: str = ""
     reason: str = ""
     unreadable: bool = False
-    """Whether a file is missing or cannot be read, perhaps only because its disk is not mounted yet."""
+    """Whether a file is missing, perhaps only because its disk is not mounted yet."""
 
 
 ShardAnswer = ContributionArrived | ValuesArrived | MergeDone | Saved | SaveFailed | Pruned | Loaded

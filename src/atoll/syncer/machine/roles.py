@@ -252,6 +252,12 @@ class Roles:
         self._sites_back_s = 0.0
         """Time by which the sites of the last pause have reconnected."""
 
+    @property
+    def has_found_its_role(self) -> bool:
+        """Whether it waits for the owner or for a live leader, and no longer for the store or a silent term."""
+        is_standby = self.role is Role.STANDING_BY and self._signs.has_seen_heartbeat
+        return is_standby or self.role in (Role.PAUSED, Role.OVER)
+
     def handle(self, event: RoleEvent, *, now_s: float) -> list[RoleAction]:
         """Return the actions that follow from an event."""
         match event:

@@ -4,12 +4,14 @@ The driver uses this to refuse impossible runs. Once a run has begun, its state 
 """
 
 import platform
+import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
 from atoll.common.files.bucket import BucketPath, Location, is_present
+from atoll.common.files.store_errors import is_temporary
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
@@ -31,6 +33,7 @@ from atoll.storage.directory.run_directory import (
     read_layout,
     read_settings,
 )
+from atoll.storage.directory.site_tickets import read_site_tickets
 from atoll.storage.directory.terms import Term, beating, release
 from atoll.storage.migrations.upgrade import read_config
 from atoll.storage.models.initial_model import (
@@ -127,6 +130,8 @@ class Bootstrap:
         if self.resumed is not None or "shards" in options.settings:
             options.placement_for(self.config)  # This raises ConfigError for too many machines.
         # Check before the term is taken, so that a syncer that cannot serve the run does not fence off one that can.
+        if options.resume:
+            read_site_tickets(options.run_dir, time.time())
         if self.resumed is not None:
             check_unedited(options.run_dir)
             sites = present_plan(options.run_dir).sites
@@ -177,7 +182,7 @@ class Bootstrap:
         self.resumed = None
 
     def open_run(self, hello: Hello) -> Opened | Refuse:
-        """Return the run that fits this learner's model, or a refusal. Raises BlockingIOError if the store is down."""
+        """Return the run that fits this learner's model, or a refusal. Raises the store's temporary errors."""
         refusal = wrong_syncer(hello, self.run_id)
         if refusal is not None:
             return refusal
@@ -191,9 +196,9 @@ class Bootstrap:
                 return Refuse(RefusalKind.CHECKPOINT, fault)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout, config.shards)
-        except BlockingIOError:
-            raise
         except (AtollError, OSError) as error:
+            if is_temporary(error):  # A refusal would end the learner for good.
+                raise
             return Refuse(RefusalKind.START, f"the run cannot start: {error}")
         self.plan = plan
         return Opened(config, layout, self._warnings(config, layout))

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import numpy as np
 
-from atoll.common.files.atomic_files import END_WAIT_S, RETRY_S, WriteRetry
+from atoll.common.files.atomic_files import END_WAIT_S, WriteRetry
 from atoll.common.files.bucket import Location, local_folder
+from atoll.common.files.store_errors import RETRY_S
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.storage.checkpoints.reader import CheckpointReader

@@ -11,7 +11,8 @@ from functools import partial
 from typing import assert_never
 
 from atoll.common.files.atomic_files import QUIET_S
-from atoll.common.files.bucket import BucketPath, is_unreachable, poll_s
+from atoll.common.files.bucket import BucketPath, poll_s
+from atoll.common.files.store_errors import StoreRetry, is_store_away, is_temporary
 from atoll.common.script_events import report_line
 from atoll.common.state_machine import Wake
 from atoll.common.stdio import SIGNAL_STATUS, EndRequests, ending_signals
@@ -57,14 +58,11 @@ from atoll.syncer.machine.roles import (
 )
 from atoll.syncer.machine.signs import Sign
 from atoll.syncer.options import new_run_id
-from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.persistence.takeover import POLL_S, is_run_over, read_sign
 from atoll.syncer.service.continuation import describe_pause, report_over
 from atoll.syncer.service.listener import Listener
 from atoll.syncer.service.options import SyncerCommand, check_standby, report_term_end, term_options
 from atoll.syncer.service.preflight import check_run_dir
-
-STORE_FAILS = "the run cannot be read"
 
 
 class _Interrupted(Exception):
@@ -106,7 +104,7 @@ class SyncerService:
         self._new_console = new_console
         self._console = new_console()
         self._listener = Listener(options, self._console.warn)
-        self._log = LogOnce(self._console.announce)
+        self._retry = StoreRetry(self._warn_of_store)
         self._announced = ""
         self._leader: Leader | None = None
         self._display = ExitStack()
@@ -141,6 +139,8 @@ class SyncerService:
                 assert isinstance(effect, Effect)
                 await self._perform(effect)
             assert isinstance(last, Request | Exit)
+            if isinstance(last, Lead) or (isinstance(last, Sleep) and self._roles.has_found_its_role):
+                self._retry.record_success()
             return last if isinstance(last, Exit) else await self._answer(last)
         except _Interrupted:
             assert self._signal_status is not None
@@ -153,16 +153,28 @@ class SyncerService:
             self._forget_leader()
             if not self._may_pass(error, last):
                 raise
-            cause = error if isinstance(error, OSError) else OSError(str(error))
-            self._log.report(STORE_FAILS, cause)
-            return StoreFailed()
+            return await self._record_failure(error)
+
+    async def _record_failure(self, error: AtollError | OSError) -> StoreFailed | Signaled:
+        """Return the event that follows an error of the store. Raises RunError once a file has failed for too long."""
+        try:
+            is_away = await self._read(partial(is_store_away, self._run))
+        except _Interrupted:
+            assert self._signal_status is not None
+            return Signaled(self._signal_status)
+        self._retry.record_failure(error, is_store_away=is_away)
+        return StoreFailed()
+
+    def _warn_of_store(self, text: str) -> None:
+        self._console.announce(text)
+        report_line(text)
 
     def _may_pass(self, error: AtollError | OSError, request: RoleAction) -> bool:
         """Return whether to wait for the store. A wrong path or key must not make a new run wait forever."""
         if self._signal_status is not None or request == TakeTerm(None):
             return False
         is_read = isinstance(request, ReadTerm | ReadTape | ReadPause)
-        return is_unreachable(error) or (is_read and isinstance(error, OSError))
+        return is_temporary(error) or (is_read and isinstance(error, OSError))
 
     # ------------------------------------------------------------ signals
 
@@ -229,7 +241,7 @@ class SyncerService:
             check_run_dir(self._run)
             await self._take_term(None)
         except RunError as error:
-            owner = None if is_unreachable(error) else owner_of(self._run)
+            owner = None if is_temporary(error) else owner_of(self._run)
             if owner in (None, self._run_id):
                 raise
             self._forget_leader()
@@ -255,7 +267,6 @@ class SyncerService:
         self._leader = leader
         self._display.enter_context(self._console.displaying())
         await leader.start(server)
-        self._log.report(STORE_FAILS, None)
         self.on_ready(True)
 
     def _prepare_leader(self, previous_term: int | None) -> Leader:
@@ -301,7 +312,6 @@ class SyncerService:
             self._announce(await self._read(partial(describe_pause, self._run)))
         else:
             await self._read(partial(report_over, self._run, self._console.announce))
-        self._log.report(STORE_FAILS, None)
 
     def _announce(self, text: str) -> None:
         """Show a role on the console and to the launcher, unless it was the last one shown."""

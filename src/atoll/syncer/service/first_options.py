@@ -15,7 +15,7 @@ from atoll.common.files.atomic_files import write_atomic
 from atoll.common.files.bucket import Location, is_present
 from atoll.errors import RunError
 from atoll.protocol.config import Length
-from atoll.storage.directory.run_directory import OPTIONS_FILE, SETTINGS_BYTES_MAX, check_file, layout_file
+from atoll.storage.directory.run_directory import OPTIONS_FILE, SETTINGS_BYTES_MAX, layout_file, read_whole
 from atoll.syncer.persistence.bootstrap import has_model
 from atoll.syncer.service.run_options import RunOptions
 
@@ -60,8 +60,8 @@ def _has_begun(run: Location) -> bool:
 def _read_options(run: Location) -> dict[str, Any]:
     file = run / OPTIONS_FILE
     try:
-        check_file(file, SETTINGS_BYTES_MAX)
-        values = json.loads(file.read_bytes())  # Unlike msgspec, it reads file names that are not UTF-8.
+        data = read_whole(file, SETTINGS_BYTES_MAX)
+        values = json.loads(data)  # Unlike msgspec, it reads file names that are not UTF-8.
         stored = msgspec.convert(values, RunOptions, dec_hook=lambda _, text: Path(text))
     except FileNotFoundError:
         return {}

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from atoll.common.files.bucket import is_unreachable
+from atoll.common.files.store_errors import is_temporary
 from atoll.errors import RunError
 from atoll.monitor.remote.remote_status import NO_STATUS_YET, public_status
 from atoll.monitor.view.overview import Overview
@@ -68,11 +68,14 @@ class Listener:
     async def refuse_sites(self, run_id: str, role: Role) -> None:
         """Tell all sites that the run is paused or over. Only warn if another syncer still holds the port."""
         if self._refusing is not None:
+            for task in self._tasks:
+                if task.done():
+                    task.result()  # This raises the error of a ticket that stays unreadable.
             return
         try:
             await self._begin_refusing(run_id, role)
         except RunError as error:
-            if is_unreachable(error):
+            if is_temporary(error):
                 raise
             if not self._has_warned:
                 self._warn(f"this syncer cannot answer sites yet: {error}")

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from atoll.common.files.bucket import Location, is_present
+from atoll.common.files.bucket import Location
 from atoll.common.host.cores import usable_cores
 from atoll.common.options import advanced, option, required
 from atoll.common.script_events import has_launcher
@@ -22,10 +22,9 @@ from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.plan import NO_OPTIONS, NO_PLAN
 from atoll.protocol.problems import Problem
 from atoll.protocol.ticket import Ticket
-from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.directory.operator_requests import PauseCause, pause_cause
 from atoll.storage.directory.process_registry import Listening, read_listening, register_syncer, report_listening
-from atoll.storage.directory.run_directory import KEY_FILE, keeps_contributions
+from atoll.storage.directory.run_directory import keeps_contributions
 from atoll.storage.directory.terms import read_standby
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.first_settings import check_unedited
@@ -47,7 +46,6 @@ from atoll.syncer.service.run_access import (
 from atoll.syncer.service.run_options import EXPECTED_LEARNERS_HELP, RunOptions
 from atoll.syncer.serving.credentials import (
     Credentials,
-    credentials_of,
     expire_ticket,
     write_ticket,
 )
@@ -187,8 +185,6 @@ def _publish_address(options: SyncerCommand, listening: Listening, address: str,
     """Write the files through which learners and other commands find this syncer, and return the ticket."""
     if not has_launcher():  # `atoll run` has stored the options as the user gave them.
         store_options(options, options.run)
-    if is_present(options.run / KEY_FILE) and not is_ticket_over(options.run):  # It may have been revoked meanwhile.
-        credentials = credentials._replace(token=credentials_of(options.run).token)
     ticket = write_ticket(options.run, listening.run_id, address, credentials)
     report_listening(options.run, replace(listening, address=given_address(options, options.run)))
     register_syncer(options.run)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from atoll.common.files.atomic_files import is_vacant
 from atoll.common.files.bucket import BucketPath, Location, has_folder, is_present, local_folder
+from atoll.common.files.store_errors import remedy_for
 from atoll.common.host.disk_space import temporary_folder
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.channel import parse_address
@@ -41,7 +42,7 @@ def claim_run(run: Location) -> int:
         local_folder(run).mkdir(parents=True, exist_ok=True)
         fd = os.open(local_folder(run), os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        raise RunError(f"run directory {str(run)!r} cannot be used ({error.strerror}); choose another") from error
+        raise _unusable(run, error) from error
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -151,4 +152,9 @@ def check_run_dir(path: Location) -> None:
         if not has_folder(parent):
             raise RunError(f"run directory {str(path)!r} cannot be created: {str(parent)!r} is a file; choose another")
     except OSError as error:
-        raise RunError(f"run directory {str(path)!r} cannot be used ({error.strerror}); choose another") from error
+        raise _unusable(path, error) from error
+
+
+def _unusable(run: Location, error: OSError) -> RunError:
+    remedy = remedy_for(error, "choose another")
+    return RunError(f"run directory {str(run)!r} cannot be used ({error.strerror}); {remedy}")

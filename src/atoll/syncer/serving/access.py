@@ -15,7 +15,7 @@ import grpc
 
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import SessionId
-from atoll.protocol.sites import OWNER, name_at, site_of_token
+from atoll.protocol.sites import OWNER, name_at, site_of_token, ticket_of_token
 from atoll.protocol.validation import WireError
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of
 from atoll.syncer.serving.relay import Relay
@@ -28,6 +28,7 @@ LINGER_S = 60.0
 LINGERING_MAX = 8192
 OBSERVER_CALLS_MAX = 256
 """Maximum number of open calls per site for each method in LIMITED_CALLS."""
+TICKET_UNREADABLE = "the syncer cannot read the ticket in its store right now"
 caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
 caller_address: ContextVar[str] = ContextVar("caller_address", default="")
 
@@ -72,11 +73,11 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     """Refuses calls without a valid ticket, before any handler of a server sees them.
 
     Args:
-        internal_digest: Digest of the run's internal token, which cannot be revoked. If it is empty, anybody may call.
+        internal_digest: Digest of the token of the run's shards. If that is empty, anybody may call.
         relay: The server's relay, which has the callers' real addresses.
         on_stranger: Called with the peer and a message for each refused call.
-        on_unknown: Awaited with a site's name before its token is refused, in case its ticket is brand new. It may call
-            `update`.
+        on_unknown: Awaited with a ticket's name before its token is refused, in case the ticket is brand new. It may
+            call `update`, and returns False if the store cannot tell.
         on_expired: Called with the site and the reason when it tries to join with an expired ticket.
     """
 
@@ -85,7 +86,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         internal_digest: str,
         relay: Relay,
         on_stranger: Callable[[str, str], None],
-        on_unknown: Callable[[str], Awaitable[None]] | None = None,
+        on_unknown: Callable[[str], Awaitable[bool]] | None = None,
         on_expired: Callable[[str, str], None] | None = None,
     ) -> None:
         self._internal_digest = internal_digest
@@ -116,7 +117,9 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             return grpc.stream_stream_rpc_method_handler(partial(self._run_admitted, handler))
         site = site_of_token(token)
         if token and self._ticket_of(token) is None and self._on_unknown is not None:
-            await self._on_unknown(site)
+            is_certain = await self._on_unknown(ticket_of_token(token))
+            if not is_certain and self._ticket_of(token) is None:  # The caller tries again, as in an outage.
+                return self._make_refusing_handler(method, grpc.StatusCode.UNAVAILABLE, TICKET_UNREADABLE)
         if site == OWNER and self._ticket_of(token) is None:
             return self._make_refusing_handler(method, grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong")
         if fault := self._fault(token, method):
@@ -127,7 +130,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         return grpc.stream_stream_rpc_method_handler(self._make_revocable(handler, token, method))
 
     def _ticket_of(self, token: str) -> SiteTicket | None:
-        ticket = self.tickets.get(site_of_token(token))
+        ticket = self.tickets.get(ticket_of_token(token))
         if ticket is not None and hmac.compare_digest(digest_of(token).encode(), ticket.digest.encode()):
             return ticket
         return None
@@ -140,7 +143,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Return why a site's token does not allow this method, or None if it does."""
         ticket = self._ticket_of(token)
         if ticket is None or ticket.state != TicketState.VALID:
-            return invalid_text(site_of_token(token), None if ticket is None else ticket.state)
+            return invalid_text(ticket_of_token(token), None if ticket is None else ticket.state)
         if method == "Shard":
             return f"the ticket of site {ticket.site} cannot run a shard; give it the run's directory or bucket"
         if ticket.read_only and method not in OBSERVERS_CALLS:

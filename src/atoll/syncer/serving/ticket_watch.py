@@ -3,27 +3,29 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterable
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from atoll.common.files.bucket import Location
-from atoll.errors import ConfigError, JoinError
+from atoll.common.files.store_errors import StoreRetry, is_store_away
+from atoll.errors import AtollError
 from atoll.protocol.problems import Problem, ProblemKind
-from atoll.protocol.sites import OWNER
-from atoll.protocol.ticket import TICKET_FILE, ticket_in
+from atoll.protocol.sites import OWNER, is_owners_ticket
 from atoll.storage.directory.site_tickets import (
     SiteTicket,
     TicketState,
     digest_of,
     is_revoked,
+    list_sites,
     owner_ticket,
+    read_site_file,
     read_site_ticket,
-    read_site_tickets,
 )
 from atoll.syncer.machine.events import SiteLockedOut
 from atoll.syncer.open_files import DescriptorReserve
-from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.serving.access import invalid_text
+from atoll.syncer.serving.credentials import present_ticket
 
 POLL_S = 1.0
 BUCKET_POLL_S = 5.0
@@ -58,6 +60,14 @@ def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
     return now_s < ticket.expires_s <= now_s + warning_s
 
 
+class _Reading(NamedTuple):
+    """The tickets after one look at the store."""
+
+    tickets: dict[str, SiteTicket]
+    errors: dict[str, OSError]
+    """The errors by ticket. Such a ticket stays as it was last read, unless it has been revoked or has expired."""
+
+
 class TicketWatch:
     """Calls `on_locked_out` for each ticket that has ended, then `on_change(tickets)`.
 
@@ -71,69 +81,92 @@ class TicketWatch:
         on_locked_out: Callable[[SiteLockedOut], None],
         owner_digest: str | None = None,
     ) -> None:
-        self._owner_digest = owner_digest
+        self._first_tickets = {} if owner_digest is None else {OWNER: owner_ticket(owner_digest)}
+        """A syncer that starts has not written its ticket file yet."""
         self._run_dir = run_dir
         self._on_change = on_change
         self._on_locked_out = on_locked_out
         self._tickets: dict[str, SiteTicket] = {}
         self._lookups = 0
+        self._has_failed = False
+        """Whether a read has failed, in the last poll or since."""
 
     def load(self) -> None:
         """Read the tickets before the first call arrives. Raises OSError."""
-        tickets = {ticket.site: ticket for ticket in read_site_tickets(self._run_dir, time.time())}
-        if self._owner_digest is not None:  # A syncer that starts has not written its ticket file yet.
-            tickets[OWNER] = owner_ticket(self._owner_digest)
-        self._apply(tickets)
+        reading = self._read_all(self._tickets or self._first_tickets)
+        for error in reading.errors.values():
+            raise error
+        self._apply(reading.tickets)
 
     async def follow(self, reserve: DescriptorReserve, show: Callable[[str], None]) -> None:
-        """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
-        on_error = partial(LogOnce(show).report, "the sites' tickets cannot be read")
-
-        def read() -> tuple[SiteTicket, ...]:
-            with reserve.lent():  # A site must not prevent its revocation by using up all descriptors.
-                sites = read_site_tickets(self._run_dir, time.time(), self._tickets)
-                owner = self._read_ticket(OWNER)
-            return sites if owner is None else (*sites, owner)
-
+        """Poll forever. Raises RunError if a file stays unreadable, because it may hold a revocation."""
+        retry = StoreRetry(show)
+        # A site must not prevent its revocation by using up all descriptors.
+        read_all = reserve.lent()(self._read_all)
         while True:
             await asyncio.sleep(POLL_S if isinstance(self._run_dir, Path) else BUCKET_POLL_S)
             known = self._tickets
             self._lookups = 0
-            try:
-                found = await asyncio.to_thread(read)
-                on_error(None)
-            except OSError as error:
-                found = tuple(ticket.at(time.time()) for ticket in known.values())
-                has_sites = bool(known.keys() - {OWNER})
-                on_error(error if has_sites else None)
+            reading = await asyncio.to_thread(read_all, known)
+            self._has_failed = bool(reading.errors)
             if self._tickets is known:  # If not, a lookup has read something newer meanwhile.
-                self._apply({ticket.site: ticket for ticket in found})
+                self._apply(reading.tickets)
+            if reading.errors:
+                first_error, *_ = reading.errors.values()
+                is_away = await asyncio.to_thread(is_store_away, self._run_dir)
+                retry.record_failure(first_error, is_store_away=is_away)
+            else:
+                retry.record_success()
 
-    async def look_up(self, site: str) -> None:
-        """Read one site's ticket now, because it may have been added since the last poll."""
+    async def look_up(self, site: str) -> bool:
+        """Read one ticket now, because it may be newer than the last poll. Return False if the store cannot tell."""
         self._lookups += 1
         if self._lookups > LOOKUPS_MAX:
-            return
+            return not self._has_failed
         known = self._tickets.get(site)
         try:
-            ticket = await asyncio.to_thread(self._read_ticket, site)
-        except BlockingIOError:
-            return
+            ticket = await asyncio.to_thread(self._read_one, site, known)
+        except OSError:
+            self._has_failed = True
+            return False
         if ticket is not None and self._tickets.get(site) == known:  # If not, a poll has read a newer one.
             self._apply(self._tickets | {site: ticket})
+        return True
 
-    def _read_ticket(self, site: str) -> SiteTicket | None:
-        known = self._tickets.get(site)
-        if site != OWNER:
-            return read_site_ticket(self._run_dir, site, time.time(), known)
-        if known is None:
-            return None
+    def _read_all(self, known: dict[str, SiteTicket]) -> _Reading:
+        """Read every ticket. The listing has the revocations, so a file that fails hides none of them."""
+        now_s = time.time()
         try:
-            if not is_revoked(self._run_dir, known.digest):  # The file may be older than ATOLL_CREDENTIALS.
-                return known
-            return owner_ticket(digest_of(ticket_in(self._run_dir / TICKET_FILE).token))
-        except JoinError, ConfigError, OSError:  # The run is over, or its store fails. Neither revokes the ticket.
-            return known
+            listing = list_sites(self._run_dir)
+        except OSError as error:
+            return _Reading({site: ticket.at(now_s) for site, ticket in known.items()}, {OWNER: error})
+        reading = _Reading({}, {})
+        for site in dict.fromkeys([*listing.sites, OWNER]):
+            ticket = known.get(site)
+            try:
+                if site != OWNER:
+                    ticket = read_site_file(self._run_dir, site)
+                elif ticket is not None and ticket.digest in listing.revoked:
+                    ticket = self._read_successor(ticket)
+            except OSError as error:
+                reading.errors[site] = error
+            if ticket is not None:
+                reading.tickets[site] = ticket.unless_in(listing.revoked).at(now_s)
+        return reading
+
+    def _read_one(self, site: str, known: SiteTicket | None) -> SiteTicket | None:
+        if site != OWNER:
+            return read_site_ticket(self._run_dir, site, time.time())
+        if known is None or not is_revoked(self._run_dir, known.digest):
+            return known  # The ticket's file may be older than ATOLL_CREDENTIALS.
+        return self._read_successor(known)
+
+    def _read_successor(self, revoked: SiteTicket) -> SiteTicket:
+        """Return the owner's ticket that replaces a revoked one. Raises OSError."""
+        try:
+            return owner_ticket(digest_of(present_ticket(self._run_dir).token))
+        except AtollError:  # The run is over, or its ticket or key is damaged.
+            return replace(revoked, state=TicketState.REVOKED)
 
     def _apply(self, tickets: dict[str, SiteTicket]) -> None:
         """Switch to these tickets, and lock out the sites whose old ticket is no longer valid."""
@@ -141,8 +174,9 @@ class TicketWatch:
             return
         before = self._tickets
         self._tickets = tickets
-        # The run's own learners share the owner's names, so replacing that ticket only ends its calls.
-        for site in sorted((before.keys() | tickets.keys()) - {OWNER}):
+        for site in sorted(before.keys() | tickets.keys()):
+            if is_owners_ticket(site):  # Their learners' names show no ticket, so only their calls end.
+                continue
             old = before.get(site)
             new = tickets.get(site)
             if new is None:

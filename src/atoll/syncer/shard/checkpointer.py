@@ -197,8 +197,8 @@ class Checkpointer:
                 try:
                     list(pool.map(partial(self._read, checkpoint, states), stored))
                 except DamagedError as error:
-                    is_unreadable = isinstance(error.__cause__, OSError)
-                    return Loaded(action.turn, checkpoint.name, one_line(error.damage), is_unreadable), {}
+                    is_missing = isinstance(error.__cause__, OSError)
+                    return Loaded(action.turn, checkpoint.name, one_line(error.damage), is_missing), {}
         return Loaded(action.turn), states
 
     def _read(self, checkpoint: CheckpointFiles, states: dict[int, FragmentValues], fragment: int) -> None:

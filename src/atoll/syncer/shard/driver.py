@@ -12,8 +12,10 @@ from typing import assert_never
 
 import numpy as np
 
+from atoll.common.files.store_errors import StoreRetry, is_store_away
 from atoll.common.host.cores import ThreadLoad
 from atoll.common.thread_pool import ThreadPool
+from atoll.errors import RunError
 from atoll.method.rules import MERGE_RULES
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId
@@ -69,7 +71,7 @@ class ShardDriver:
         reserve: Spare file descriptors.
         init: Reads version 0, unless a learner uploads it.
         dispatch: Receives the events for the state machine.
-        fail: Receives exceptions that only a bug can cause.
+        fail: Receives the exceptions that end the syncer: bugs, and a RunError for an unreadable checkpoint.
         notice: Logs a message for the user.
         keep: Whether to keep contributions for an audit.
         part: The shard's number if the run has several. Such a shard reports the digests of its ranges instead of a
@@ -101,7 +103,10 @@ class ShardDriver:
         self._dispatch = dispatch
         self._audit_folder = rundir.contributions if keep else None
         self._part = part
+        self._run = rundir.path
+        self._fail = fail
         self._log_once = LogOnce(notice)
+        self._load_retry = StoreRetry(notice)
         self._transfer_load = ThreadLoad()
         self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
         self._merge_thread = MergeThread(reserve, fail, pool)
@@ -230,13 +235,25 @@ class ShardDriver:
         """Drop all values in memory, and load a checkpoint. A later Load cancels this one."""
 
         def done(result: tuple[Loaded, dict[int, FragmentValues]] | OSError) -> None:
-            if self._load is action and not self._retry_if_failed("a checkpoint cannot be read", result, attempt):
-                assert not isinstance(result, OSError)
-                answer, self._loaded = result
-                self._dispatch(answer)
+            if self._load is not action:
+                return
+            if isinstance(result, OSError):
+                self._checkpoint_thread.run(partial(is_store_away, self._run), partial(retry_later, result))
+                return
+            self._load_retry.record_success()
+            answer, self._loaded = result
+            self._dispatch(answer)
+
+        def retry_later(error: OSError, is_away: bool) -> None:
+            try:
+                self._load_retry.record_failure(error, is_store_away=is_away)
+            except RunError as final_error:
+                self._fail(final_error)
+                return
+            asyncio.get_running_loop().call_later(RETRY_S, attempt)
 
         def attempt() -> None:
-            if self._load is action:
+            if self._load is action and not self._closed:
                 self._checkpointer.load(action, done)
 
         for fragment in range(len(self._merger.grids)):

@@ -72,7 +72,7 @@ class HostedShard:
         number: The shard's number.
         fds: The descriptors on which the connections of learners and observers arrive.
         reserve: Spare file descriptors.
-        fail: Receives exceptions that only a bug can cause.
+        fail: Receives the exceptions that end the worker.
     """
 
     def __init__(

@@ -30,6 +30,8 @@ def _exit(status: int, reason: str = "") -> NoReturn:
 
 
 def _crash(error: BaseException) -> NoReturn:
+    if isinstance(error, RunError):  # Another worker would fail in the same way.
+        _exit(WorkerExit.REFUSED, str(error))
     traceback.print_exception(error)
     _exit(1, repr(error)[:200])
 

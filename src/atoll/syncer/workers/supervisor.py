@@ -52,7 +52,7 @@ class Supervisor:
 
         Raises:
             SyncerGoneError: The syncer is on another machine, and a worker has lost it.
-            RunError: The syncer has refused a worker for good, or one keeps failing.
+            RunError: The syncer has refused a worker for good, or one keeps failing or cannot read a checkpoint.
         """
         try:
             async with asyncio.TaskGroup() as group:

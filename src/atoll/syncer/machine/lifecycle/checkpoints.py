@@ -84,7 +84,7 @@ class Checkpoints:
         self.damaged: set[str] = set()
         """Names of the checkpoints that could not be loaded."""
         self.unreadable: set[str] = set()
-        """Names of those damaged checkpoints whose files are only missing or unreadable, and so may come back."""
+        """Names of those damaged checkpoints whose files are only missing, and so may come back."""
         self.named: frozenset[str] = frozenset()
         """Names of the checkpoints to which an alert tells the owner to return."""
         self._number = 0
