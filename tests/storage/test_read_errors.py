@@ -11,9 +11,13 @@ from unittest.mock import Mock, patch
 import pytest
 
 from atoll.cli.main import main
+from atoll.common.files import store_errors
 from atoll.control.stored_run import StoredRun
+from atoll.errors import ConfigError, JoinError
 from atoll.monitor.view.reader import fold_run
-from atoll.protocol.ticket import TICKET_FILE, is_known_to_be_over, is_over
+from atoll.protocol.channel import load_token
+from atoll.protocol.ticket import TICKET_FILE, is_known_to_be_over, is_over, ticket_in
+from atoll.protocol.tls import CREDENTIALS, load_tls
 from atoll.storage.directory import operator_requests, plan_review
 from atoll.storage.directory.process_registry import LISTENING_FILE, read_listening
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, keeps_contributions, owner_of
@@ -40,7 +44,7 @@ def failing(file: Path):
         return broken
 
     with ExitStack() as stack:
-        for module, name in (os, "stat"), (os, "scandir"), (io, "open"):
+        for module, name in (os, "stat"), (os, "lstat"), (os, "scandir"), (io, "open"):
             stack.enter_context(patch.object(module, name, break_call(getattr(module, name))))
         yield
 
@@ -93,8 +97,8 @@ def test_a_site__keeps_waiting(run: Path) -> None:
 
 def test_a_request_to_stop__is_not_dropped(run: Path) -> None:
     operator_requests.ask_to_stop(run)
-    with failing(run / operator_requests.REQUEST_FILE):
-        assert operator_requests.pending_request(run) is None
+    with failing(run / operator_requests.REQUEST_FILE), pytest.raises(OSError, match="Input/output"):
+        operator_requests.pending_request(run)
     assert operator_requests.pending_request(run).stop
 
 
@@ -126,9 +130,47 @@ def test_a_fork__does_not_overwrite_a_run(run: Path, capsys) -> None:
 
 
 @pytest.mark.parametrize("command", ["resume run", "stop run", "syncer --run run --listen 127.0.0.1:0"])
-def test_a_command__names_the_error__and_changes_nothing(run: Path, capsys, command: str) -> None:
+def test_a_command__names_the_error__and_changes_nothing(run: Path, capsys, monkeypatch, command: str) -> None:
+    monkeypatch.setattr(store_errors, "STORE_WAIT_S", 0)
     before = files_of(run)
     with failing(run / "run.toml"):
         assert main(command.split()) == 2
     assert files_of(run) == before
-    assert "Input/output error" in capsys.readouterr().err
+    last_line = capsys.readouterr().err.splitlines()[-1]
+    assert "run.toml" in last_line
+    assert "Input/output error" in last_line
+    assert "repeat the command" in last_line
+
+
+def test_a_token__is_not_erased_without_its_digest(run: Path) -> None:
+    before = files_of(run)
+    with failing(run / TICKET_FILE), pytest.raises(OSError, match="Input/output"):
+        expire_ticket(run)
+    assert files_of(run) == before
+
+
+def test_a_site_with_a_ticket_file__gets_an_error_that_it_retries(run: Path) -> None:
+    with failing(run / TICKET_FILE), pytest.raises(JoinError, match="once the store works"):
+        ticket_in(run)
+
+
+def test_a_certificate__is_not_taken_for_missing(tmp_path: Path) -> None:
+    for name in ("token", "certificate"):
+        (tmp_path / name).write_text("secret")
+    with failing(tmp_path / "certificate"), pytest.raises(ConfigError, match="once the store works"):
+        load_tls({CREDENTIALS: str(tmp_path)})
+
+
+@pytest.mark.parametrize("name", [TICKET_FILE, KEY_FILE])
+def test_a_huge_secret__gets_one_line(run: Path, capsys, name: str) -> None:
+    operator_requests.end_pause(run)
+    (run / name).write_bytes(b"x")
+    os.truncate(run / name, 2**40)
+    assert main(["syncer", "--run", "run", "--listen", "127.0.0.1:0"]) == 2
+    assert name in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_token__may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "token").write_text("secret\r\n", encoding=encoding)
+    assert load_token({CREDENTIALS: str(tmp_path)}) == "secret"

@@ -9,9 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from atoll.common.files import store_errors
+from atoll.errors import RunError
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.directory.site_tickets import SiteTicket, TicketState, read_site_tickets, write_site_ticket
+from atoll.storage.directory.site_tickets import (
+    SiteTicket,
+    TicketState,
+    read_site_tickets,
+    revoke_site_ticket,
+    write_site_ticket,
+)
 from atoll.storage.tape.records import OutcomeLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import MergeDone, SiteLockedOut, StreamClosed
 from atoll.syncer.open_files import DescriptorReserve
@@ -132,16 +140,24 @@ def test_lock_out__at_any_moment_of_a_simulated_run__keeps_every_rule(shards: in
         assert [sum(end.lost) for end in world.records(SessionEndLine) if "@" not in end.session.name] == [0, 0]
 
 
-def test_file_with_an_io_error__neither_locks_its_site_out_nor_hides_a_revocation(tmp_path: Path) -> None:
-    write_site_ticket(tmp_path, replace(TICKET, site="evil", state=TicketState.REVOKED))
-    write_site_ticket(tmp_path, replace(TICKET, site="far", expires_s=1e18))
-    (tmp_path / "sites/lab.json").symlink_to("/proc/self/mem")
-    assert [each.state for each in read_site_tickets(tmp_path, 0, {"lab": TICKET})] == [
-        TicketState.REVOKED,
-        TicketState.DAMAGED,
-        TicketState.VALID,
-    ]
-    assert read_site_tickets(tmp_path, 0)[-1].state == TicketState.DAMAGED
+def test_file_with_an_io_error__neither_locks_its_site_out_nor_hides_a_revocation(tmp_path, monkeypatch) -> None:
+    evil = replace(TICKET, site="evil", digest="e" * 64)
+    for ticket in (TICKET, evil, replace(TICKET, site="far", expires_s=1e18)):
+        write_site_ticket(tmp_path, ticket)
+    changes = []
+    watch = ticket_watch.TicketWatch(tmp_path, changes.append, lambda event: None)
+    watch.load()
+    revoke_site_ticket(tmp_path, evil)
+    for site in ("evil", "lab"):
+        (tmp_path / f"sites/{site}.json").unlink()
+        (tmp_path / f"sites/{site}.json").symlink_to("/proc/self/mem")
+    monkeypatch.setattr(ticket_watch, "POLL_S", 0)
+    monkeypatch.setattr(store_errors, "STORE_WAIT_S", 0)
+    with pytest.raises(RunError, match=r"sites/evil\.json: Input/output error"):
+        asyncio.run(watch.follow(DescriptorReserve(0), print))
+    assert [each.state for each in changes[-1]] == [TicketState.REVOKED, TicketState.DAMAGED, TicketState.VALID]
+    with pytest.raises(OSError, match="Input/output"):
+        read_site_tickets(tmp_path, 0)
 
 
 def test_file_with_any_byte_damaged__does_not_crash_the_reader(tmp_path: Path) -> None:

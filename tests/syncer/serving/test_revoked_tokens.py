@@ -1,20 +1,36 @@
-"""An I/O error neither brings a revoked token back nor ends a site's ticket."""
+"""Neither an I/O error nor a late write brings a revoked token back, and no error ends a site's ticket (R35)."""
 
+import asyncio
 import errno
 import os
 from contextlib import contextmanager
-from dataclasses import replace
-from unittest.mock import patch
+from itertools import combinations
+from unittest.mock import AsyncMock, Mock, patch
 
+import grpc
 import pytest
+from obstore.store import MemoryStore
 
-from atoll.protocol.ticket import TICKET_FILE
+from atoll.cli.main import main
+from atoll.common.files import bucket_client
+from atoll.common.files.atomic_files import write_atomic
+from atoll.common.files.bucket import BucketPath, Location
+from atoll.control.tickets import issue_ticket, local_token, replace_owner_ticket, tickets_of
+from atoll.errors import ConfigError
+from atoll.protocol import channel
+from atoll.protocol.sites import OWNER, site_of_token, site_token
+from atoll.protocol.ticket import TICKET_FILE, ticket_in
 from atoll.storage.directory import site_tickets
+from atoll.storage.directory.run_directory import KEY_FILE, open_rundir
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of, mark_revoked
-from atoll.syncer.serving.credentials import credentials_of, write_ticket
+from atoll.syncer.serving.access import AccessControl
+from atoll.syncer.serving.credentials import Credentials, credentials_of, store_ticket, write_ticket
+from atoll.syncer.serving.ticket_watch import LOOKUPS_MAX, TicketWatch
 
 TOKEN = "the-owners-own-token-of-some-length"
-BERLIN = SiteTicket("berlin", digest_of("berlin's token"), read_only=False, expires_s=2e9, state=TicketState.VALID)
+BERLIN_TOKEN = site_token("berlin", "secret")
+BERLIN = SiteTicket("berlin", digest_of(BERLIN_TOKEN), read_only=False, expires_s=2e9, state=TicketState.VALID)
+ADMITTED = grpc.StatusCode.OK
 
 
 @contextmanager
@@ -64,10 +80,145 @@ def test_an_error__does_not_replace_the_runs_certificate(tmp_path) -> None:
 
 def test_an_error__does_not_end_a_sites_ticket(tmp_path) -> None:
     site_tickets.write_site_ticket(tmp_path, BERLIN)
-    known = replace(BERLIN, expires_s=1.9e9)
+    gate = Gate(tmp_path, credentials_of(tmp_path))
     with failing("sites"):
-        assert site_tickets.read_site_ticket(tmp_path, "berlin", 0, known) == known
-        assert site_tickets.read_site_tickets(tmp_path, 0, {"berlin": known}) == (known,)
+        assert gate.answer(BERLIN_TOKEN) is ADMITTED
+        for _ in range(2 * LOOKUPS_MAX):
+            assert gate.answer(site_token("paris", "new")) is grpc.StatusCode.UNAVAILABLE
     unlistable = patch("os.scandir", side_effect=OSError(errno.EIO, os.strerror(errno.EIO)))
     with unlistable, pytest.raises(OSError, match="Input/output"):
-        site_tickets.read_site_tickets(tmp_path, 0, {"berlin": known})
+        site_tickets.read_site_tickets(tmp_path, 0)
+
+
+class Gate:
+    """The check of tickets in a syncer that starts now."""
+
+    def __init__(self, run: Location, credentials: Credentials) -> None:
+        identity = credentials.identity()
+        self._watch = TicketWatch(run, lambda tickets: self._access.update(tickets), Mock(), identity.owner_digest)
+        self._access = AccessControl(identity.internal_digest, Mock(), Mock(), self._watch.look_up)
+        self._watch.load()
+
+    def poll(self) -> None:
+        self._watch.load()
+
+    def answer(self, token: str, method: str = "Session") -> grpc.StatusCode:
+        """Return the status of a call with this token."""
+        context = Mock(abort=AsyncMock())
+        details = Mock(invocation_metadata=channel.credentials_of(token), method=f"/atoll.Control/{method}")
+
+        async def call() -> None:
+            handler = await self._access.intercept_service(AsyncMock(return_value=AsyncMock()), details)
+            await handler.stream_stream(None, context)
+
+        asyncio.run(call())
+        return context.abort.call_args.args[0] if context.abort.called else ADMITTED
+
+
+@pytest.fixture(params=["directory", "bucket"])
+def store(request, tmp_path, monkeypatch) -> Location:
+    """A run with a ticket."""
+    objects = MemoryStore()
+    monkeypatch.setattr(bucket_client, "client_of", lambda *_: objects)
+    monkeypatch.setattr("atoll.control.tickets.is_written", lambda _: False)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    path = tmp_path / "run" if request.param == "directory" else BucketPath("s3", "bucket", "run")
+    open_rundir(path, "first")
+    start_syncer(path)
+    return path
+
+
+def start_syncer(run: Location) -> Gate:
+    credentials = credentials_of(run)
+    write_ticket(run, "first", "127.0.0.1:7700", credentials)
+    return Gate(run, credentials)
+
+
+def late_writes(run: Location) -> list[dict[Location, bytes]]:
+    """Return each present file with a secret, and all together, as writes that are still on their way."""
+    paths = [run / TICKET_FILE, run / KEY_FILE, run / "sites/berlin.json"]
+    files = [(path, path.read_bytes()) for path in paths]
+    return [dict(chosen) for count in (1, 3) for chosen in combinations(files, count)]
+
+
+@pytest.mark.parametrize("what", ["berlin", "owner", "owner --key"])
+def test_a_revocation__survives_every_late_write(store: Location, what: str) -> None:
+    berlin = issue_ticket(store, "berlin", read_only=False, expires_s=0.0).token
+    old = credentials_of(store)
+    revoked = {"berlin": [berlin], "owner": [old.token], "owner --key": [berlin, old.token, old.internal_token]}[what]
+    cases = late_writes(store)
+    assert main(["ticket", "revoke", str(store), *what.split()]) == 0
+    running = start_syncer(store)
+    [*_, revoked_state] = late_writes(store)
+    for writes in cases:
+        for path, data in (revoked_state | writes).items():
+            write_atomic(path, data)
+        running.poll()
+        for gate in (running, start_syncer(store)):
+            assert ADMITTED not in map(gate.answer, revoked), list(writes)
+        assert start_syncer(store).answer(ticket_in(store).token) is ADMITTED
+        assert (credentials_of(store).tls == old.tls) == (what != "owner --key")
+        assert (tickets_of(store)["berlin"].state == TicketState.REVOKED) == (berlin in revoked)
+
+
+def test_the_owners_new_token__outlasts_a_late_write__and_is_the_next_to_be_revoked(store: Location) -> None:
+    first = ticket_in(store)
+    running = start_syncer(store)
+    replace_owner_ticket(store, key=False)
+    second = ticket_in(store)
+    store_ticket(store, str(first))
+    assert running.answer(second.token) is ADMITTED
+    assert credentials_of(store).token == second.token
+    replace_owner_ticket(store, key=False)
+    running.poll()
+    answers = [running.answer(ticket.token) for ticket in (first, second, ticket_in(store))]
+    assert answers == [grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.UNAUTHENTICATED, ADMITTED]
+
+
+def test_a_syncer__whose_token_is_revoked_as_it_starts__publishes_the_new_one(store: Location, monkeypatch) -> None:
+    old = credentials_of(store)
+
+    def write_slowly(run: Location, line: str) -> None:
+        monkeypatch.setattr("atoll.syncer.serving.credentials.store_ticket", store_ticket)
+        replace_owner_ticket(run, key=False)
+        store_ticket(run, line)
+
+    monkeypatch.setattr("atoll.syncer.serving.credentials.store_ticket", write_slowly)
+    published = write_ticket(store, "first", "127.0.0.1:7700", old)
+    assert published == ticket_in(store)
+    gate = Gate(store, old)
+    assert [gate.answer(old.token), gate.answer(published.token)] == [grpc.StatusCode.UNAUTHENTICATED, ADMITTED]
+
+
+def test_a_revoked_key__does_not_return_from_the_users_credentials(store: Location, monkeypatch) -> None:
+    old = credentials_of(store)
+    replace_owner_ticket(store, key=True)
+    monkeypatch.setenv("ATOLL_CREDENTIALS", "mine")
+    monkeypatch.setattr("atoll.syncer.serving.credentials.environment_credentials", lambda: old)
+    with pytest.raises(ConfigError, match="has a key that was revoked"):
+        credentials_of(store)
+
+
+def test_the_token_of_local_scripts__outlasts_the_owners__and_ends_with_its_launcher(store: Location) -> None:
+    gate = start_syncer(store)
+    with local_token(store) as token:
+        replace_owner_ticket(store, key=False)
+        gate.poll()
+        assert [gate.answer(token), gate.answer(token, "Shard")] == [ADMITTED, grpc.StatusCode.PERMISSION_DENIED]
+        assert site_of_token(token) == OWNER
+    gate.poll()
+    assert gate.answer(token) is not ADMITTED
+    assert tickets_of(store) == {}
+
+
+@pytest.mark.parametrize("by", ["the owner", "the next launcher"])
+def test_the_token_of_a_killed_launcher__is_revoked_without_a_new_key(store: Location, by: str) -> None:
+    with local_token(store) as token:
+        [stored] = tickets_of(store).values()
+        if by == "the owner":
+            assert main(["ticket", "revoke", str(store), stored.site]) == 0
+        else:
+            with local_token(store):
+                pass
+        site_tickets.write_site_ticket(store, stored)
+        assert start_syncer(store).answer(token) is grpc.StatusCode.PERMISSION_DENIED
