@@ -12,6 +12,7 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.common.files import store_errors
+from atoll.common.files.bucket import make_folder
 from atoll.control.stored_run import StoredRun
 from atoll.errors import ConfigError, JoinError
 from atoll.monitor.view.reader import fold_run
@@ -66,6 +67,7 @@ QUESTIONS = {
     "run.toml": owner_of,
     "paused": operator_requests.is_paused,
     "layout.json": lambda run: with_stored_options(RunOptions(), run),
+    "checkpoints": lambda run: make_folder(run / "checkpoints"),
     "contributions": keeps_contributions,
     "evals.jsonl": lambda run: EvalLog(run).read(),
     "model/model.safetensors": final_model_of,

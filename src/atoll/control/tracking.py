@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.common.files.atomic_files import write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, make_folder
 from atoll.common.stdio import warn
 from atoll.common.wait_notice import WaitNotice
 from atoll.control.following import NO_MODEL_YET
@@ -117,7 +117,7 @@ class MetricsSender:
         """Record that everything before this position was sent."""
         self._sent.position = position
         with suppress(OSError):  # The next start then repeats more.
-            self._tracker.progress_file.parent.mkdir(exist_ok=True)
+            make_folder(self._tracker.progress_file.parent)
             write_atomic(self._tracker.progress_file, encode_saved(self._sent))
 
     def feed(self, record: Record) -> None:

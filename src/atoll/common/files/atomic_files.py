@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from atoll.common.files.bucket import PARTS_AT_ONCE, BucketPath, Location, local_folder
+from atoll.common.files.bucket import PARTS_AT_ONCE, BucketPath, Location, local_folder, make_folder
 from atoll.common.files.store_errors import RETRY_S, STORE_WAIT_S, is_temporary, naming
 
 Data = bytes | bytearray | memoryview
@@ -131,7 +131,7 @@ def replacing(path: Location, *, sync: bool = True, beside: Location | None = No
     """
     with temporary_beside(local_folder(beside or path)) as temporary_path:
         if isinstance(path, BucketPath):
-            temporary_path.parent.mkdir(parents=True, exist_ok=True)
+            make_folder(temporary_path.parent, parents=True)
             yield temporary_path
             path.upload(temporary_path)
         else:
@@ -200,7 +200,7 @@ def link_or_copy(source: Location, to: Location) -> None:
         else:
             to.upload(source)
         return
-    to.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(to.parent, parents=True)
     to.unlink(missing_ok=True)
     if isinstance(source, Path) and _try_link(source, to):
         return

@@ -413,6 +413,15 @@ def is_present(path: Location) -> bool:
     return path.exists() if isinstance(path, BucketPath) else _mode_of(path) != ABSENT_MODE
 
 
+def make_folder(path: Location, *, parents: bool = False) -> None:
+    """Like `path.mkdir(exist_ok=True)`, which takes a folder that the store fails to read for a file."""
+    try:
+        path.mkdir(parents=parents, exist_ok=True)
+    except FileExistsError:
+        if not has_folder(path):
+            raise
+
+
 def _mode_of(path: Path) -> int:
     try:
         return path.stat().st_mode

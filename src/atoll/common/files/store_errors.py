@@ -1,8 +1,8 @@
 """Decides what an error of a run's store means, and how long a syncer waits for it to end.
 
 Only the store's answer that there is no such file means absence, and only bytes that were read can be damaged. Any
-other error leaves the question open, so a reader passes it on, and never acts on a guess. `Path.exists`, `is_file` and
-`glob` hide errors; use `is_present`, `has_file` (bucket.py) and `iterdir` instead.
+other error leaves the question open, so a reader passes it on, and never acts on a guess. `Path.exists`, `is_file`,
+`mkdir` and `glob` hide errors; use `is_present`, `has_file` and `make_folder` from bucket.py, and `iterdir`.
 """
 
 import errno

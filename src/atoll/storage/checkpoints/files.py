@@ -18,7 +18,7 @@ import numpy as np
 from blake3 import blake3
 
 from atoll.common.files.atomic_files import LARGE_BYTES, Data, sync_directory, write_large
-from atoll.common.files.bucket import PARTS_AT_ONCE, Location
+from atoll.common.files.bucket import PARTS_AT_ONCE, Location, make_folder
 from atoll.common.files.json_files import decode_json
 from atoll.common.files.store_errors import naming
 from atoll.errors import DamagedError
@@ -62,7 +62,7 @@ def write_tensors(path: Location, tensors: Tensors, parts_at_once: int = PARTS_A
                 hasher.update(chunk)
                 yield chunk
 
-    path.parent.mkdir(exist_ok=True)
+    make_folder(path.parent)
     sync_directory(path.parent.parent)
     write_large(path, chunks(), parts_at_once)
     return hasher.digest(length=DIGEST_BYTES).hex()

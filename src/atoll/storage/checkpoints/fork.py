@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from atoll.common.files.atomic_files import create_exclusively, is_vacant, remove_tree, write_atomic
-from atoll.common.files.bucket import Location, is_present
+from atoll.common.files.bucket import Location, is_present, make_folder
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
@@ -96,14 +96,14 @@ class Fork:
         path = self._new.path
         if is_present(path / SETTINGS_FILE):
             raise RunError(f"{path} already holds a run; choose another name for the fork")
-        path.mkdir(parents=True, exist_ok=True)
+        make_folder(path, parents=True)
         if not is_present(self._marker) and not is_vacant(path):
             raise RunError(f"{path} is not empty; choose another name for the fork")
         write_atomic(self._marker, self._new.run_id.encode())
         remove_run(path, keep=True)
         create_local_folder(path)
         for folder in (CHECKPOINTS_FOLDER, TERMS_FOLDER):
-            (path / folder).mkdir(exist_ok=True)
+            make_folder(path / folder)
 
     def _copy(self, target: Checkpoint) -> Checkpoint:
         path = self._new.path

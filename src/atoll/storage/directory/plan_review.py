@@ -10,7 +10,7 @@ import time
 import msgspec
 
 from atoll.common.files.atomic_files import remove_tree, write_atomic
-from atoll.common.files.bucket import Location, has_file
+from atoll.common.files.bucket import Location, has_file, make_folder
 from atoll.common.files.json_files import read_json
 from atoll.protocol.plan import PlanOptions, Proposal
 
@@ -41,7 +41,7 @@ class _Answer(msgspec.Struct, frozen=True):
 
 def open_review(run: Location, review: Review) -> None:
     """Begin a review. It replaces any other, such as that of a killed command. Raises OSError."""
-    (run / REVIEW_FOLDER).mkdir(exist_ok=True)
+    make_folder(run / REVIEW_FOLDER)
     write_atomic(run / REVIEW_FOLDER / REVIEW_FILE, _renewed(review))
 
 

@@ -33,7 +33,7 @@ from atoll.common.files.atomic_files import (
     sync_directory,
     write_atomic,
 )
-from atoll.common.files.bucket import Location, has_folder, is_present, local_folder
+from atoll.common.files.bucket import Location, has_folder, is_present, local_folder, make_folder
 from atoll.common.files.json_files import decode_json
 from atoll.common.files.store_errors import naming, remedy_for
 from atoll.errors import AtollError, RunError
@@ -166,14 +166,14 @@ def open_rundir(path: Location, run_id: str) -> RunDir:
     Raises RunError if it holds another run or other files, or if another process claimed it first.
     """
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        make_folder(path, parents=True)
         owner = owner_of(path)
         if owner is not None and owner != run_id:
             raise RunError(f"directory {path} holds run {owner!r}, not {run_id!r}; choose another directory")
         if owner is None:
             _claim(path, {"run_id": run_id})
         for name in (CHECKPOINTS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER):
-            (path / name).mkdir(exist_ok=True)
+            make_folder(path / name)
         create_local_folder(path)
         for folder in (path, path / TERMS_FOLDER, path / MODEL_FOLDER):
             remove_temporary_files(local_folder(folder))
@@ -186,7 +186,7 @@ def open_rundir(path: Location, run_id: str) -> RunDir:
 def create_local_folder(path: Location) -> None:
     """Create the run's folder on this machine, and make git ignore all of it. Raises OSError."""
     folder = local_folder(path)
-    folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder, parents=True)
     if not is_present(folder / GITIGNORE_FILE):
         write_atomic(folder / GITIGNORE_FILE, b"*\n")
 

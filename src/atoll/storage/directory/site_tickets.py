@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Meta
 
 from atoll.common.files.atomic_files import sync_directory, write_atomic
-from atoll.common.files.bucket import Location, has_file
+from atoll.common.files.bucket import Location, has_file, make_folder
 from atoll.common.files.store_errors import read_start
 from atoll.common.limits import SITE_PATTERN, Word
 from atoll.protocol.sites import OWNER
@@ -87,7 +87,7 @@ def owner_ticket(digest: str) -> SiteTicket:
 
 def mark_revoked(run_dir: Location, digest: str) -> None:
     """Record for good that the secret with this digest is revoked."""
-    (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
+    make_folder(run_dir / SITES_FOLDER)
     write_atomic(run_dir / SITES_FOLDER / f"{digest}{REVOKED_SUFFIX}", b"")
     sync_directory(run_dir)
 
@@ -107,7 +107,7 @@ def revoke_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
 
 def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
     """Create or replace the file of a site, durably."""
-    (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
+    make_folder(run_dir / SITES_FOLDER)
     write_atomic(site_file(run_dir, ticket.site), msgspec.json.encode(ticket) + b"\n")
     sync_directory(run_dir)
 

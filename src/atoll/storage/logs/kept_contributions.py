@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from atoll.common.files.atomic_files import Data, replacing
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, make_folder
 from atoll.protocol.messages import Announce, ContributionId
 from atoll.storage.models.tensor_file import TensorEntry, TensorFile
 
@@ -90,7 +90,7 @@ def _value_ranges(part: KeptPart | None) -> tuple[tuple[int, int], ...]:
 
 def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Mapping[str, str]) -> None:
     """Write flat tensors, given as name -> (kind, bytes)."""
-    path.parent.mkdir(exist_ok=True)
+    make_folder(path.parent)
     entries = {}
     for name, (kind, data) in tensors.items():
         dtype, width = TYPES[kind]

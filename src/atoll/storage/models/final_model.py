@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 
 from atoll.common.files.atomic_files import write_atomic
-from atoll.common.files.bucket import Location
+from atoll.common.files.bucket import Location, make_folder
 from atoll.common.files.json_files import read_json
 from atoll.protocol.messages import Version
 from atoll.storage.models.model_writer import find_model, writing_model
@@ -30,7 +30,7 @@ def export_model(directory: Location, run_id: str, layout: Layout, fragments: It
 
     `fragments` is consumed one at a time to save memory.
     """
-    directory.mkdir(exist_ok=True)
+    make_folder(directory)
     rows = list[dict[str, Any]]()
     with writing_model(directory / MODEL_FILE, layout, {"run_id": run_id}, fp32=True) as writer:
         for fragment, final in zip(layout.fragments, fragments, strict=True):

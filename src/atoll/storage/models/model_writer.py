@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from atoll.common.files.atomic_files import link_or_copy, remove_tree, replacing, sync_directory, write_large
-from atoll.common.files.bucket import Location, has_folder, is_present
+from atoll.common.files.bucket import Location, has_folder, is_present, make_folder
 from atoll.storage.models.tensor_file import HEADER_BYTES, TensorEntry, TensorFile
 from atoll.storage.models.weight_files import INDEX_FILE, MODEL_FILE, NUMBERED_FILE, TENSOR_COUNT_KEY, files_of
 from atoll.tensors.hashing import file_digest
@@ -181,7 +181,7 @@ def _replacing_model(file: Location, numbered_names: Sequence[str]) -> Iterator[
             temporary_paths[target.name] = stack.enter_context(replacing(target, beside=file))
         yield temporary_paths
         if numbered_names:
-            folder.mkdir(parents=True, exist_ok=True)
+            make_folder(folder, parents=True)
             _remove_numbered(folder)
             file.unlink(missing_ok=True)
             sync_directory(file.parent)

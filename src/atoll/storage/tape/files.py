@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, get_args
 import msgspec
 
 from atoll.common.files.atomic_files import QUIET_S, is_locked, sync_directory, try_lock, write_all, write_atomic
-from atoll.common.files.bucket import BucketPath, Location, is_present, local_folder
+from atoll.common.files.bucket import BucketPath, Location, is_present, local_folder, make_folder
 from atoll.common.files.json_files import decode_json
 from atoll.common.files.store_errors import naming
 from atoll.common.limits import COUNT_MAX
@@ -461,7 +461,7 @@ class Tape:
         self._fence = fence
         self._segments: Segments | None = None
         self._file_bytes_max = file_bytes_max
-        local_folder(folder).mkdir(exist_ok=True)
+        make_folder(local_folder(folder))
         sync_directory(folder.parent)
         if _list_file_names(folder) and not past.files:
             raise RunError(f"{folder} holds the tape of a run that has begun; choose another directory")

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable
 
 from atoll.common.files.atomic_files import is_vacant
-from atoll.common.files.bucket import BucketPath, Location, has_folder, is_present, local_folder
+from atoll.common.files.bucket import BucketPath, Location, has_folder, is_present, local_folder, make_folder
 from atoll.common.files.store_errors import remedy_for
 from atoll.common.host.disk_space import temporary_folder
 from atoll.errors import ConfigError, RunError
@@ -39,7 +39,7 @@ def check_port(name: str, host: str, port: int) -> None:
 def claim_run(run: Location) -> int:
     """Return a descriptor that keeps other launchers away from the directory. Raises RunError if one is there."""
     try:
-        local_folder(run).mkdir(parents=True, exist_ok=True)
+        make_folder(local_folder(run), parents=True)
         fd = os.open(local_folder(run), os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise _unusable(run, error) from error
