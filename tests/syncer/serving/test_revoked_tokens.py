@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import combinations
 from unittest.mock import AsyncMock, Mock, patch
 
@@ -222,3 +223,12 @@ def test_the_token_of_a_killed_launcher__is_revoked_without_a_new_key(store: Loc
                 pass
         site_tickets.write_site_ticket(store, stored)
         assert start_syncer(store).answer(token) is grpc.StatusCode.PERMISSION_DENIED
+
+
+def test_a_ticket_that_version_0_12_has_revoked__stays_revoked__also_after_its_replacement(tmp_path) -> None:
+    open_rundir(tmp_path, "first")
+    site_tickets.write_site_ticket(tmp_path, replace(BERLIN, state=TicketState.REVOKED))
+    assert start_syncer(tmp_path).answer(BERLIN_TOKEN) is grpc.StatusCode.PERMISSION_DENIED
+    issue_ticket(tmp_path, "berlin", read_only=False, expires_s=0.0)
+    site_tickets.write_site_ticket(tmp_path, BERLIN)
+    assert start_syncer(tmp_path).answer(BERLIN_TOKEN) is grpc.StatusCode.PERMISSION_DENIED
