@@ -219,7 +219,7 @@ def test_checkpoint_that_a_worker_cannot_read__ends_the_syncer_with_its_name(
     words = ("--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--steps", "16", "--set", "shards=2", *FAST)
     assert start_atoll("run", *words, str(SCRIPT)).wait() == 0
     assert main(["set", str(run), "steps=32"]) == 0
-    for file in run.glob("checkpoints/*/0000-1.safetensors"):
+    for file in run.glob("checkpoints/*/*-1.safetensors"):
         file.unlink()
         file.symlink_to("/proc/self/mem")  # Reading it gives EIO.
     (tmp_path / "sitecustomize.py").write_text(
@@ -228,4 +228,4 @@ def test_checkpoint_that_a_worker_cannot_read__ends_the_syncer_with_its_name(
     syncer = start_atoll("syncer", "--run", "run", PYTHONPATH=str(tmp_path))
     output = syncer.communicate(timeout=120)[0]
     assert syncer.returncode == 2, output
-    assert "0000-1.safetensors: Input/output error, for 1 s; repair that file" in output.splitlines()[-1]
+    assert "-1.safetensors: Input/output error, for 1 s; repair that file" in output.splitlines()[-1]
