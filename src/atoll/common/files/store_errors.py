@@ -89,7 +89,7 @@ class StoreRetry:
         failure = describe_error(error)
         if self._failing_since_s is None:
             limit = "until the store is back" if is_store_away else f"for up to {STORE_WAIT_S:.0f} s"
-            self._warn(f"cannot use the run's store ({failure}); trying again {limit}")
+            self._warn(f"the run cannot be read or written ({failure}); trying again {limit}")
         if self._failing_since_s is None or is_store_away:
             self._failing_since_s = now_s
         if not is_store_away and now_s - self._failing_since_s >= STORE_WAIT_S:
