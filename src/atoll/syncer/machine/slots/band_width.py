@@ -23,6 +23,7 @@ from atoll.syncer.machine.slots.slot import Slot
 
 MERGE_SPARE = 1.5
 """Factor by which a round must outlast its merges, so that they do not queue up."""
+NEGLIGIBLE_SHARE = 0.1
 WORK_NS_MIN = 0.25
 """Least time per unit of estimated work that is assumed for very wide bands. A merge may skip most of its bands, as in
 a fine-tuning. Its time would then suggest widths that take minutes once the bands are no longer skipped."""
@@ -104,11 +105,14 @@ class BandWidth:
         return median(self._commits_ns or [0])
 
     def describe_shortest_round(self) -> str:
-        """Return what limits the syncer most: its store or its merges."""
+        """Return what the syncer needs its time for. The store is named unless its part is negligible."""
         busy_ns = self.shortest_round_ns() / MERGE_SPARE
-        if 2 * self._commit_waits * self._commit_ns() > busy_ns:
-            return f"the store needs {self._commit_ns() / 1e9:.3g} s for each write"
-        return f"the syncer needs {busy_ns / 1e9:.3g} s to merge a round"
+        store_share = self._commit_waits * self._commit_ns() / max(1.0, busy_ns)
+        store = f"the store needs {self._commit_ns() / 1e9:.3g} s for each write"
+        syncer = f"the syncer needs {busy_ns / 1e9:.3g} s to merge a round"
+        if store_share > 1 - NEGLIGIBLE_SHARE:
+            return store
+        return syncer if store_share < NEGLIGIBLE_SHARE else f"{syncer}, and {store}"
 
     def _median_timing(self) -> _Timing:
         """Return the median of each time. Unlike means, medians ignore a single stall."""
