@@ -10,11 +10,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method.similarity import Direction, Size, clip_factor, norm_ratios, similarities
+from atoll.method.similarity import (
+    Comparison,
+    Direction,
+    RoundSummary,
+    Similarity,
+    Size,
+    clip_factor,
+    norm_ratios,
+    similarities,
+    summarize_round,
+)
 from atoll.protocol.sites import voter_of
-from atoll.syncer.shard.arrivals import InspectedRange, sketch_of
+from atoll.syncer.shard.arrivals import InspectedRange, inspect_range, sketch_of
 from atoll.tensors import kernels
-from atoll.tensors.sketches import SKETCH_VALUES, direction
+from atoll.tensors.layout import TensorSpec, make_layout
+from atoll.tensors.ranges import Grid
+from atoll.tensors.sketches import SKETCH_VALUES, direction, sketch_size
 
 X, Y = np.eye(2)
 
@@ -43,6 +55,45 @@ def test_a_learner_with_other_tokens__is_expected_to_agree_less(tokens: int) -> 
 
 def test_learners_of_a_site__share_a_vote__but_those_of_the_owner_do_not() -> None:
     assert len({voter_of(name) for name in ("l1@lab", "l2@lab", "l1", "lab", "l1@home")}) == 4
+
+
+def summary(*by_fragment: tuple[float, float], lengths: tuple[float, ...] = (1.0,) * 6) -> RoundSummary:
+    pairs = enumerate(zip(by_fragment, lengths, strict=False))
+    return summarize_round([Comparison(index, 100, Similarity(*found), length) for index, (found, length) in pairs])
+
+
+@pytest.mark.parametrize("others", [1, 2, 5])
+@pytest.mark.parametrize("output_layer", [(0.04, 0.89), (0.0, 0.1)], ids=["an old site", "a new site"])
+def test_one_fragment__cannot_make_a_site_disagree(output_layer: tuple[float, float], others: int) -> None:
+    found = summary(output_layer, *[(0.1, 0.1)] * others)
+    assert (found.own, found.expected) == pytest.approx((0.1, 0.1))
+
+
+def test_one_fragment__cannot_hide_a_fault() -> None:
+    found = summary((0.84, 0.85), *[(0.0, 0.4)] * 5)
+    assert (found.own, found.expected, found.noise) == pytest.approx((0.0, 0.4, 0.05))
+
+
+def test_one_fragment__cannot_make_a_site_too_long() -> None:
+    assert summary((0.1, 0.1), (0.1, 0.1), lengths=(1.0, 8.0)).norm_ratio == 1
+
+
+def test_a_model_of_one_fragment__is_judged_by_it() -> None:
+    assert summary((0.0, 0.5)) == pytest.approx((0.0, 0.5, 0.1, 1.0))
+
+
+def test_a_sliced_output_layer_with_its_bias__counts_in_one_sketch() -> None:
+    shapes = {"hidden": (256, 256), "output": (8192, 32), "output_bias": (8192,)}
+    layout = make_layout([TensorSpec(name, shape, "float32") for name, shape in shapes.items()], 5)
+    with_output = []
+    for fragment in layout.fragments:
+        parts = [np.full(tensor.size, tensor.name != "hidden", np.float32) for tensor in fragment.tensors]
+        payload = np.concatenate(parts).view(np.uint8)
+        grid = Grid(fragment, "fp32")
+        sketch = sketch_of([inspect_range(payload, grid, index, "fp32") for index in range(len(grid))])
+        with_output.append(direction([sketch]) is not None)
+    assert sum(with_output) == 1
+    assert sorted(map(sketch_size, layout.fragments)) == [0, 0, 0, SKETCH_VALUES, SKETCH_VALUES]
 
 
 def clips(*sizes: tuple[str, float, int], batches: tuple[int, ...] = (64,) * 11) -> list[float]:

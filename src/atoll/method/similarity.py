@@ -2,18 +2,24 @@
 
 Even healthy learners agree less as models grow and training goes on. So a learner is compared with the other sites,
 and never with a fixed threshold. Each site counts once, however many learners it has.
+
+One fragment alone proves nothing, because the output layer depends on the age of Adam's state. A new optimizer moves
+the rows of rare outputs at the full learning rate, while an old one remembers their large first gradients and barely
+moves them. So in that layer, sites of one age agree far better than others, even if one of them has wrong labels.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from math import sqrt
-from statistics import fmean, median_high
+from statistics import fmean, median_high, median_low
 from typing import NamedTuple
 
 import numpy as np
 
 SITES_MIN = 3
 """Sites needed to single out a faulty one. Near a minimum, even the deltas of two healthy sites point apart."""
+DISAGREES_BELOW = 0.25
+"""A learner disagrees if its similarity is below this share of the expected one."""
 NORM_RATIO_MAX = 1.5
 """A delta with more than this many times its expected norm is clipped to that norm."""
 
@@ -106,6 +112,51 @@ def _compare(own: Direction, peers: _SiteSums) -> Similarity | None:
 
 def _dot(a: np.ndarray, b: np.ndarray) -> float:
     return float((a * b).sum())
+
+
+class Comparison(NamedTuple):
+    """The result of one contribution."""
+
+    fragment: int
+    sketch_size: int
+    similarity: Similarity
+    norm_ratio: float
+
+
+class RoundSummary(NamedTuple):
+    """The results of one learner over one round."""
+
+    own: float
+    expected: float | None
+    noise: float
+    """Standard deviation that `own` would have for random deltas."""
+    norm_ratio: float
+
+
+def summarize_round(comparisons: Sequence[Comparison]) -> RoundSummary:
+    """Return a learner's mean similarities over its typical fragments, and its typical norm ratio."""
+    # Only a slot with two other sites shows what similarity to expect. Such slots are preferred.
+    with_expectation = [comparison for comparison in comparisons if comparison.similarity.expected is not None]
+    counted = with_expectation or comparisons
+    typical = _without_extreme_fragments(counted)
+    expected = fmean(comparison.similarity.expected or 0.0 for comparison in typical)
+    return RoundSummary(
+        own=fmean(comparison.similarity.own for comparison in typical),
+        expected=expected if with_expectation else None,
+        noise=sqrt(sum(1 / comparison.sketch_size for comparison in typical)) / len(typical),
+        norm_ratio=median_low(comparison.norm_ratio for comparison in counted),
+    )
+
+
+def _without_extreme_fragments(comparisons: Sequence[Comparison]) -> list[Comparison]:
+    """Drop the fragment in which a learner agrees worst, and then the best one, as long as another remains."""
+    margins = defaultdict(list)
+    for comparison in comparisons:
+        own, expected = comparison.similarity
+        margins[comparison.fragment].append(own - DISAGREES_BELOW * (expected or 0.0))
+    worst_first = sorted(margins, key=lambda fragment: fmean(margins[fragment]))
+    kept = worst_first[1:-1] if len(worst_first) > 2 else worst_first[-1:]
+    return [comparison for comparison in comparisons if comparison.fragment in kept]
 
 
 class Size(NamedTuple):

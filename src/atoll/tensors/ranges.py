@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment
+from atoll.tensors.sketches import sketched_tensors
 
 RANGE_VALUES = 1_048_576
 """Largest range, a multiple of the 65,536 values of a norm block."""
@@ -74,6 +75,8 @@ class Grid:
         self.ranges = fragment.ranges if isinstance(fragment, Part) else tuple(_ranges(fragment))
         self.cuts = cuts_of(self.ranges, payload)
         """Byte offset of each range in a payload, followed by the payload's size."""
+        self.sketched = sketched_tensors(fragment)
+        """Indices of the tensors that the fragment's sketch covers."""
         self._starts = [value_range.start for value_range in self.ranges]
 
     def __len__(self) -> int:

@@ -2,6 +2,8 @@
 
 The cosine between two sketches is close to the cosine between their deltas. The projection is linear, so each range of
 a fragment is sketched separately (`kernels.sketch`), and the results are added.
+
+Each tensor counts in the sketch of only one fragment, because method/similarity.py can outvote only one.
 """
 
 from collections.abc import Iterable
@@ -9,9 +11,28 @@ from hashlib import shake_128
 
 import numpy as np
 
+from atoll.tensors.layout import Fragment
+
 SKETCH_VALUES = 2039
 """Length of a sketch. It is a prime, so that the columns of a matrix spread over the whole sketch."""
 SKETCH_BYTES = 4 * SKETCH_VALUES
+
+
+def sketched_tensors(fragment: Fragment) -> frozenset[int]:
+    """Return the indices of the tensors that a fragment's sketch covers.
+
+    A sliced tensor is represented by its first slice. Matrices also represent their biases, which may be in another
+    fragment, so vectors count only in a fragment without matrices.
+    """
+    tensors = dict(enumerate(fragment.parameters.tensors))
+    matrices = {index: tensor for index, tensor in tensors.items() if len(tensor.shape) > 1}
+    return frozenset(index for index, tensor in (matrices or tensors).items() if tensor.start == 0)
+
+
+def sketch_size(fragment: Fragment) -> int:
+    """Return the number of independent values in a fragment's sketch; 0 if it covers no tensor."""
+    covered = sum(fragment.tensors[index].size for index in sketched_tensors(fragment))
+    return min(covered, SKETCH_VALUES)
 
 
 def range_signs(shard: int, index: int) -> np.ndarray:

@@ -64,7 +64,7 @@ class InspectedRange(NamedTuple):
     sums: tuple[tuple[float, ...], ...]
     """Sums of squares per segment and block. They are all finite if and only if all values are."""
     sketch: np.ndarray | None
-    """Random projection of parameters; None for buffers."""
+    """Random projection; None if the range has no tensor that the sketch covers."""
     decoded_digest: bytes = b""
     """Digest of the values of a quantized range, if an audit needs it."""
 
@@ -82,8 +82,19 @@ def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str, frame:
         block_sums = kernels.squares(values[segment.start - span.start : segment.stop - span.start])
         sums.append(tuple(block_sums.tolist()))
     range_digest = digest(payload[grid.bytes_of(index)].data if frame is None else frame)
-    sketch = kernels.sketch(values) if span.trained else None
-    return InspectedRange(range_digest, tuple(sums), sketch)
+    return InspectedRange(range_digest, tuple(sums), _sketch_range(values, span, grid.sketched))
+
+
+def _sketch_range(values: np.ndarray, span: Range, sketched: frozenset[int]) -> np.ndarray | None:
+    """Return the sketch of a range's values, in which only the `sketched` tensors count."""
+    skipped = [segment for segment in span.segments if segment.tensor not in sketched]
+    if len(skipped) == len(span.segments):
+        return None
+    if skipped:
+        values = values.copy()
+    for segment in skipped:
+        values[segment.start - span.start : segment.stop - span.start] = 0
+    return kernels.sketch(values)
 
 
 def sketch_of(inspected: Sequence[InspectedRange], shard: int = 0) -> bytes:

@@ -1,6 +1,6 @@
 """Finds learners that upload faulty work, and keeps that work from harming the model (R42).
 
-In each slot, a learner's delta is compared with those of the other sites, by direction and by length. Its mean results
+In each slot, a learner's delta is compared with those of the other sites, by direction and by length. Its results
 over one round count as one piece of evidence. A fault begins and ends only after several such rounds in a row.
 """
 
@@ -8,10 +8,18 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from math import sqrt
-from statistics import fmean, median
 
-from atoll.method.similarity import NORM_RATIO_MAX, Direction, Similarity, Size, clip_factor, norm_ratios, similarities
+from atoll.method.similarity import (
+    DISAGREES_BELOW,
+    NORM_RATIO_MAX,
+    Comparison,
+    Direction,
+    Size,
+    clip_factor,
+    norm_ratios,
+    similarities,
+    summarize_round,
+)
 from atoll.policy.notice_rules import fault_text
 from atoll.protocol.messages import Advice
 from atoll.protocol.sites import voter_of
@@ -20,7 +28,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
-from atoll.tensors.sketches import SKETCH_VALUES, direction
+from atoll.tensors.sketches import direction, sketch_size
 
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
@@ -32,8 +40,6 @@ fault takes more rounds to confirm.
 """
 DOUBLINGS_MAX = 4
 """Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
-DISAGREES_BELOW = 0.25
-"""A learner disagrees if its similarity is below this share of the expected one."""
 AGREES_ABOVE = 0.6
 """A faulty learner agrees again if its similarity is above this share of the expected one."""
 NOISE_FACTOR = 4
@@ -90,8 +96,7 @@ class Evidence:
 
     direction: FaultState
     length: FaultState = field(default_factory=FaultState)
-    comparisons: list[tuple[Similarity, float]] = field(default_factory=list)
-    """Similarity and relative length in each slot."""
+    comparisons: list[Comparison] = field(default_factory=list)
     announced: tuple[Fault | None, bool] = (None, False)
     """The fault, and whether the learner was excluded, at the last notice."""
 
@@ -121,12 +126,17 @@ class Screening:
         self._roster = roster
         self._fleet = fleet
         self._evidence: OrderedDict[str, Evidence] = OrderedDict()
-        sketch_sizes = [min(max(1, size), SKETCH_VALUES) for size in ctx.layout.fragment_sizes]
-        self._noise = sqrt(sum(1 / size for size in sketch_sizes)) / ctx.config.fragments
-        """Standard deviation of the mean cosine of random deltas over one round."""
+        self._sketch_sizes = [sketch_size(fragment) for fragment in ctx.layout.fragments]
+        self._slots_per_round = sum(size > 0 for size in self._sketch_sizes)
+        """Number of fragments that have a sketch."""
 
     def compare(self, contributions: Sequence[Contribution]) -> None:
         """Compare a slot's contributions with each other. This may exclude or readmit their learners."""
+        if not contributions:
+            return
+        fragment = contributions[0].announce.fragment
+        if not self._sketch_sizes[fragment]:
+            return
         members = []
         directions = []
         for contribution, ratio in zip(contributions, _norm_ratios(contributions), strict=True):
@@ -140,8 +150,8 @@ class Screening:
         for (member, ratio), similarity in zip(members, similarities(directions), strict=True):
             if similarity is not None:
                 evidence = self._evidence_of(member.session.name)
-                evidence.comparisons.append((similarity, ratio))
-                if len(evidence.comparisons) == self._ctx.config.fragments:
+                evidence.comparisons.append(Comparison(fragment, self._sketch_sizes[fragment], similarity, ratio))
+                if len(evidence.comparisons) == self._slots_per_round:
                     self._evaluate_round(member, evidence)
 
     def clip_inputs(self, inputs: Sequence[Contribution]) -> None:
@@ -170,15 +180,9 @@ class Screening:
 
     def _evaluate_round(self, member: Member, evidence: Evidence) -> None:
         """Update a learner's fault states from the comparisons of one round, and act on the result."""
-        comparisons = evidence.comparisons
+        own, expected, noise, ratio = summarize_round(evidence.comparisons)
         evidence.comparisons = []
-        # Only a slot with two other sites shows what similarity to expect. Such slots are preferred.
-        with_expectation = [(similarity, ratio) for similarity, ratio in comparisons if similarity.expected is not None]
-        counted = with_expectation if with_expectation else comparisons
-        own = fmean(similarity.own for similarity, _ in counted)
-        ratio = median(ratio for _, ratio in counted)
-        expected = fmean(similarity.expected or 0.0 for similarity, _ in counted) if with_expectation else None
-        noise_floor = NOISE_FACTOR * self._noise * sqrt(len(comparisons) / len(counted))
+        noise_floor = NOISE_FACTOR * noise
         disagrees = expected is not None and expected > noise_floor and own < DISAGREES_BELOW * expected
         if self._ctx.fleet.private:  # Private data in another language or on another topic looks just like a fault.
             evidence.direction = FaultState()
