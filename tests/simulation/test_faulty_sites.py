@@ -170,3 +170,14 @@ def test_the_others_read_every_row_of_an_epoch() -> None:
 def test_random_runs_with_faulty_learners() -> None:
     worlds = [run_plan(draw(seed)) for seed in FAULTY_SEEDS[:6]]
     assert any(world.checkers.exclusion.ever for world in worlds)
+
+
+def test_after_a_short_exclusion__only_its_rows_repeat__and_that_is_reported() -> None:
+    world = run(equal(4), disagrees(rounds=4), dataset_rows=4000)
+    excluded, readmitted = (line for line in world.records(MemberLine) if "excluded" in (line.before, line.state))
+    refused_rows = 4 * (readmitted.now_ns - excluded.now_ns) / (100 * MS)
+    times = world.checkers.rows.times
+    repeats = times.total() - len(times)
+    assert repeats == pytest.approx(refused_rows, abs=4 * SETTINGS["interval"])
+    [problem] = fold(tape_of(world)).alerts.problems
+    assert problem.cause.startswith(f"about {round(repeats, -2)} samples may repeat")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.tape.records import FleetLine, OutcomeLine, Record, ReportLine
+from atoll.storage.tape.records import FleetLine, OutcomeLine, ReadLine, Record, ReportLine
 from atoll.syncer.machine.events import Merge
 
 if TYPE_CHECKING:
@@ -29,6 +29,10 @@ class Exclusion:
                 self._listed(record)
             case OutcomeLine() if record.reason.code == ReasonCode.DISAGREES:
                 assert record.id.session.name in self.names, f"{record.id} was refused, but is not excluded"
+            case ReadLine() if record.session.name in self.names:
+                assert not record.read, f"{record.session} is excluded, but its rows count as read"
+            case ReadLine() if record.refused:
+                assert record.session.name in self.ever, f"rows of {record.session} are refused without an exclusion"
             case ReportLine():
                 counted = record.epochs > self._epochs
                 assert not (counted and record.session.name in self.names), f"passes of {record.session} count"
@@ -48,10 +52,7 @@ class Exclusion:
     def check(self) -> None:
         """After each event of the syncer."""
         checkers = self._world.checkers
-        ledger = self._world.syncer.core._ctx.data
         assert not self.names or checkers.settings.now("exclusion"), "exclusion is off"
         for member in checkers.shadow.members.values() if self.ever else ():
             listed = member.session.name in self.names
             assert member.state != ("ready" if listed else "excluded"), f"{member.session} is {member.state}"
-            holds_rows = member.state != "ended" and ledger.pieces_of(member.session)
-            assert not (listed and holds_rows), f"{member.session} is excluded, and holds rows"

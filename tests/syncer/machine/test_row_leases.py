@@ -124,6 +124,50 @@ def test_session_that_ends__leaves_its_unread_rows_to_others() -> None:
     assert read_count(bench.core._ctx.data) == 120
 
 
+def exclude_after_100_rows(bench: Bench) -> None:
+    """Let `a` read 100 rows of its lease of 250, and 50 more while it is excluded."""
+    ask(bench, "a", 1)
+    read(bench, "a", 2, 100)
+    bench.core._fleet.exclude(["a"])
+    read(bench, "a", 3, 150)
+
+
+def test_excluded_learner__keeps_its_lease__and_its_refused_rows_are_free_once_it_has_read_them_all() -> None:
+    bench = two()
+    exclude_after_100_rows(bench)
+    assert ask(bench, "b", 1, wanted=50) == [range(250, 300)]
+    read(bench, "a", 4, 250)
+    assert ask(bench, "b", 2, wanted=160) == [range(100, 250), range(300, 310)]
+
+
+def test_excluded_learner_that_leaves__frees_its_refused_and_its_unread_rows() -> None:
+    bench = two()
+    exclude_after_100_rows(bench)
+    leave(bench, "a", 4, 170)
+    assert ask(bench, "b", 1, wanted=200) == [range(100, 250), range(250, 300)]
+
+
+def test_readmitted_learner__frees_only_its_refused_rows__and_reads_on() -> None:
+    bench = two()
+    exclude_after_100_rows(bench)
+    bench.core._fleet.exclude([])
+    read(bench, "a", 4, 160)
+    read(bench, "a", 5, 250)
+    assert ask(bench, "b", 1, wanted=70) == [range(100, 160), range(250, 260)]
+    assert read_count(bench.core._ctx.data) == 190
+
+
+def test_rows_refused_from_the_start_of_a_lease__do_not_replace_that_lease_in_the_ledger() -> None:
+    bench = two()
+    ask(bench, "a", 1)
+    bench.core._fleet.exclude(["a"])
+    read(bench, "a", 2, 50)
+    bench.core._fleet.exclude([])
+    read(bench, "a", 3, 60)
+    leave(bench, "a", 4)
+    assert read_count(bench.core._ctx.data) == 1, "only the row that identifies the piece"
+
+
 def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> None:
     bench = two()
     ask(bench, "a", 1)

@@ -138,6 +138,14 @@ class DataLedger:
         """Return a session's unread pieces."""
         return list(self._unread(session).values())
 
+    def is_finished(self, session: SessionId, reported: Piece) -> bool:
+        """Return whether a session holds this piece, and reports an offset at its end."""
+        leased = self._unread(session).get(reported.key)
+        if leased is None:
+            return False
+        end = leased.stop if self._is_dataset(leased.source) else READ
+        return reported.offset >= end
+
     def feed(self, record: Record) -> None:
         """Process one line."""
         match record:
@@ -147,6 +155,7 @@ class DataLedger:
                 self.plan = record.plan
             case ReadLine():
                 self._advance_offsets(record.session, record.read)
+                self._free_refused(record.session, record.refused)
                 self._free_pieces(record.session, record.returned)
             case LeaseLine():
                 self._lease(record)
@@ -207,11 +216,27 @@ class DataLedger:
             leased = unread.get(piece.key)
             if leased is None:
                 continue
-            end = leased.stop if self._is_dataset(leased.source) else READ
-            if piece.offset >= end:
+            if self.is_finished(session, piece):
                 del unread[piece.key]
             else:
                 unread[piece.key] = leased._replace(offset=max(leased.offset, piece.offset))
+
+    def _free_refused(self, session: SessionId, reported: Iterable[Piece]) -> None:
+        """Free the samples that a session has newly read, and leave it the rest of its pieces.
+
+        A file cannot be divided at an offset, so the refused samples of an unfinished file count as read.
+        """
+        for piece in reported:
+            if self.is_finished(session, piece):
+                self._free_pieces(session, [piece])
+                continue
+            leased = self._unread(session).get(piece.key)
+            if leased is not None and self._is_dataset(leased.source):
+                # A piece is identified by its first row, so that row must stay with the session's piece.
+                start = max(leased.start + 1, leased.offset)
+                if start < piece.offset and leased.source in self._positions:
+                    self._positions[leased.source].add_free(leased._replace(start=start, stop=piece.offset))
+            self._advance_offsets(session, [piece])
 
     def _is_dataset(self, source: int) -> bool:
         return source in self.catalog and self.catalog[source].rows > 0

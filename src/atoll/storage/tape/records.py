@@ -769,6 +769,8 @@ class ReadLine:
     """Pieces with their new offsets."""
     returned: tuple[Piece, ...] = ()
     """Pieces that are free for other learners from now on."""
+    refused: tuple[Piece, ...] = ()
+    """Like `read`, but the work on the newly read samples was refused, so they are free again."""
 
 
 @dataclass(frozen=True, slots=True)

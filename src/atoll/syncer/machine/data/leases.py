@@ -17,22 +17,17 @@ from atoll.protocol.data_messages import (
     names_in,
 )
 from atoll.protocol.sites import site_of_name
-from atoll.storage.tape.records import LeaseLine, ReadLine, RefusalLine
+from atoll.storage.tape.records import LeaseLine, RefusalLine
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data.file_offers import LeasePlanner, OwnFiles
 from atoll.syncer.machine.data.file_watch import FileWatch
 from atoll.syncer.machine.data.listings import DataRefusal, Listing, Listings
+from atoll.syncer.machine.data.offsets import Offsets
 from atoll.syncer.machine.data.row_offers import RowPlanner, select_reclaimable_pieces
 from atoll.syncer.machine.data.sources import Sources
 from atoll.syncer.machine.data.stream_windows import StreamWindows
 from atoll.syncer.machine.learners.members import Member, Roster
-
-
-def record_offsets(ctx: Context, member: Member, read: tuple[Piece, ...], returned: tuple[Piece, ...] = ()) -> None:
-    """Record how far a learner has read its pieces, and which it gives back."""
-    if read or returned:
-        ctx.write(ReadLine(ctx.now_ns, member.session, read, returned))
 
 
 class DataLeases:
@@ -45,6 +40,11 @@ class DataLeases:
         self._sources = Sources(ctx, roster, self._listings)
         self._windows = StreamWindows(ctx, roster, self._listings)
         self._watch = FileWatch(ctx, roster, self._listings)
+        self._offsets = Offsets(ctx, roster, self._listings)
+
+    def record_last_offsets(self, member: Member, read: tuple[Piece, ...]) -> None:
+        """Record how far a learner that leaves has read its pieces."""
+        self._offsets.record(member, read)
 
     def handle_request(self, member: Member, message: DataRequest) -> str | None:
         """Record a learner's offsets, and lease pieces to it. Return the fault if the request breaks the protocol."""
@@ -55,7 +55,8 @@ class DataLeases:
         if fault is not None:
             return fault
         if message.number > number:  # This comes first, because a data set that has grown inherits a position.
-            record_offsets(ctx, member, message.read, message.returned)
+            self._offsets.count_repeats(member, message)
+            self._offsets.record(member, message.read, message.returned)
         refusal = self._sources.register(member, message) if message.sources else None
         if refusal is None:
             refusal = self._windows.compare(member, message.windows)
@@ -87,8 +88,6 @@ class DataLeases:
         skipped_passes = self._watch.skipped_passes(member, message.wants, leases)
         if leases:
             ctx.write(LeaseLine(ctx.now_ns, member.session, message.number, leases), sync=True)
-        if self._roster.is_excluded(member):
-            ctx.free_pieces(member.session)
         self._answer(member, message, leases, skipped_passes)
 
     def _answer(
@@ -134,7 +133,7 @@ class DataLeases:
             yield lease
 
     def _row_planner(self, number: int, want: LeaseRequest) -> RowPlanner:
-        """Prepare the lease of a data set. If an epoch is about to end, take its rows back from offline learners."""
+        """Prepare the lease of a data set. Near the end of an epoch, reclaim rows from offline or excluded learners."""
         ctx = self._ctx
         source = ctx.data.catalog[number]
         epochs = ctx.plan.length.epochs
@@ -145,13 +144,13 @@ class DataLeases:
         return RowPlanner(source, ctx.data.position(number), len(self._roster.ready()), epochs, want.first_row)
 
     def _file_planner(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> LeasePlanner:
-        """Prepare the leases of files. Near the end of an epoch, take pieces back from offline learners."""
+        """Prepare the leases of files. Near the end of an epoch, reclaim pieces from offline or excluded learners."""
         ctx = self._ctx
         ledger = ctx.data
         untaken_files = (own.mask & ~ledger.position(own.number).taken).bit_count()
         if untaken_files < own.source.readers:
             for other in self._roster:
-                if other.state is MemberState.AWAY:
+                if other.state is MemberState.AWAY or self._roster.is_excluded(other):
                     ctx.free_pieces(other.session, lambda piece: piece.source == own.number)
         present = [other for other in self._roster.present() if other is not member]
         others = [

@@ -25,6 +25,10 @@ class Listing:
     """Its present sources, by the learner's own keys."""
     numbers: set[int] = field(default_factory=set)
     """Numbers of all sources that it has listed to this syncer."""
+    samples: int | None = None
+    """Samples that it had read at its newest request; None before its first request to this syncer."""
+    has_refused_samples: bool = False
+    """Whether it has read samples during an exclusion that are not free again yet."""
     unleased_samples: int = 0
     """Samples that it had read without a lease at its newest request."""
     refusal: DataRefusal | None = None

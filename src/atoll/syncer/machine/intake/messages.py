@@ -8,7 +8,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data.independent_draws import record_draw, report_repeats
-from atoll.syncer.machine.data.leases import DataLeases, record_offsets
+from atoll.syncer.machine.data.leases import DataLeases
 from atoll.syncer.machine.data.same_batches import SameBatches, describe_same_batches
 from atoll.syncer.machine.findings.fleet_batch import FleetBatch
 from atoll.syncer.machine.findings.notices import LearnerNotices
@@ -170,7 +170,7 @@ class TrainingMessages:
         if fault is not None:
             return fault
         member.timings = leave.timings
-        record_offsets(self._ctx, member, leave.read)
+        self._leases.record_last_offsets(member, leave.read)
         if leave.uploading and self._roster.ready() == [member]:
             self._slots.progress.keep_last_steps(member)
         self._departures.leave(member, leave)

@@ -160,8 +160,6 @@ class Fleet:
         self._change(replace(self._ctx.fleet, excluded=tuple(names[-NAMES_MAX:])))
         for member in self._roster:
             self._roster.follow_exclusion(member)
-            if self._roster.is_excluded(member):
-                self._ctx.free_pieces(member.session)
 
     def _change(self, fleet: FleetLine) -> None:
         if fleet != self._ctx.fleet:
