@@ -22,6 +22,7 @@ from atoll.protocol.config import Method, check_choice
 from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.conditions import CONDITIONS
 from benchmarks.recipe.data import load_corpus
+from benchmarks.speedup import arrivals
 from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.other_recipes import ROWS, Mixture, NanoRecipe, TiedRecipe
 from benchmarks.speedup.pretraining_task import Llama, Pretraining
@@ -35,11 +36,24 @@ SEEDS = 3
 ONE = Machine()
 SITE_A = Machine(site=0)
 SITE_B = Machine(site=1)
+ELASTIC = Machine(elastic=True)
+ARRIVALS = {
+    "two-arrive": (ELASTIC, replace(ELASTIC, joins_at=120), replace(ELASTIC, joins_at=150)),
+    "replaced": (
+        ELASTIC,
+        replace(ELASTIC, joins_at=100),
+        replace(ELASTIC, joins_at=120, leaves_at=150),
+        replace(ELASTIC, joins_at=155),
+    ),
+    "one-arrives": (ELASTIC, ELASTIC, replace(ELASTIC, joins_at=100)),
+}
+"""Fleets of healthy sites whose optimizers differ in age."""
 FLEETS: dict[str, tuple[Machine, ...]] = {
     **{str(count): (ONE,) * count for count in (1, 2, 3, 4, 8)},
     "slow": (ONE, *[Machine(speed=0.25)] * 3),
     "1-4": tuple(Machine(elastic=True, joins_at=step) for step in (0, 24, 48, 72)),
     "2-8": (Machine(elastic=True),) * 2 + (Machine(elastic=True, borrowed=True),) * 6,
+    **ARRIVALS,
     "private": (SITE_A, SITE_B),
     "private-small": (SITE_A, replace(SITE_B, batch=0.25)),
     **{fault: (ONE, ONE, ONE, Machine(fault=fault)) for fault in FAULTS},
@@ -75,6 +89,9 @@ RECIPES = {
     "dpo": Recipe("DPO with LoRA, low learning rate", Preferences, 384, 1e-3),
     "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4),
     "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2),
+    "tutorial": Recipe("MLP", lambda _: arrivals.tutorial(), 400, 1e-2),
+    "wide-output": Recipe("MLP with 4,096 outputs", lambda _: arrivals.wide_output(), 400, 1e-2),
+    "byte-gpt": Recipe("GPT", lambda _: arrivals.byte_gpt(), 400, 8e-3),
 }
 
 
@@ -131,6 +148,7 @@ def train(job: Job, data: Path) -> Outcome:
     trial = replace(trial, by_epochs=job.accumulation > 0, accumulation=max(1, job.accumulation))
     trial = replace(trial, decay_factor=job.decay_factor, kills=job.kills, outage_rounds=job.outage_rounds)
     trial = replace(trial, condition=CONDITIONS[job.condition] if job.condition else None)
+    trial = replace(trial, counts_repeats=job.fleet in ARRIVALS)
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
 

@@ -1,4 +1,4 @@
-"""What do short runs, a faulty site and private data cost? Trains small models in virtual time.
+"""What do short runs, a faulty site, arrivals and private data cost? Trains small models in virtual time.
 
     python -m benchmarks.speedup                           # the stored tables
     python -m benchmarks.speedup --tables faults --again   # first repeats Atoll's trials of this table
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 
 from atoll.common.options import option
@@ -18,9 +19,11 @@ from atoll.protocol.config import check_between, check_choice
 from benchmarks.common import OUT
 from benchmarks.speedup import short_runs
 from benchmarks.speedup.faults import FAULTS
-from benchmarks.speedup.results import RESULTS, SEEDS, Results, solo_job, spread, stored_trials
+from benchmarks.speedup.results import ARRIVALS, RECIPES, RESULTS, SEEDS, Results, solo_job, spread, stored_trials
 
 FAULTY_LEARNER = "l3"
+ARRIVAL_RECIPES = ("tutorial", "wide-output", "byte-gpt")
+ARRIVAL_SEEDS = 7
 PRIVATE_FLEETS = {"private": "Equal batches", "private-small": "Site B has a quarter of the batch"}
 
 
@@ -34,6 +37,19 @@ def faults_table(results: Results) -> Iterator[str]:
         yield f"| {title} | {run.loss / healthy.loss - 1:+.1%} | {detected} | {excluded} |"
 
 
+def arrivals_table(results: Results) -> Iterator[str]:
+    """Yield in Markdown how often a healthy site is blamed after an arrival. The seeds take the fleets in turn."""
+    yield "| Recipe | Runs | With a warning | With an exclusion | Most rows repeated |\n|---|---|---|---|---|"
+    for recipe in ARRIVAL_RECIPES:
+        job = solo_job(recipe)._replace(atoll=True, translated=True, batches=RECIPES[recipe].steps)
+        fleets = zip(range(ARRIVAL_SEEDS), cycle(ARRIVALS))
+        runs = results.of(job._replace(seed=seed, fleet=fleet) for seed, fleet in fleets)
+        warned = sum(bool(run.named) for run in runs)
+        excluded = sum(bool(run.excluded) for run in runs)
+        repeats = max(run.repeats or 0.0 for run in runs)
+        yield f"| {RECIPES[recipe].title} | {len(runs)} | {warned} | {excluded} | {repeats:.1%} |"
+
+
 def private_table(results: Results) -> Iterator[str]:
     """Yield in Markdown the accuracy on each site's classes, with Atoll and with synchronous training."""
     yield "| Accuracy in % | Site A | Site B | Synchronous, A | Synchronous, B |\n|---|---|---|---|---|"
@@ -44,12 +60,12 @@ def private_table(results: Results) -> Iterator[str]:
         yield f"| {title} | {' | '.join(cells)} |"
 
 
-TABLES = {"short": short_runs.tables, "faults": faults_table, "private": private_table}
+TABLES = {"short": short_runs.tables, "faults": faults_table, "arrivals": arrivals_table, "private": private_table}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """Print what short runs, a faulty site and private data cost. Runs the trials that are not stored yet."""
+    """Print what short runs, a faulty site, arrivals and private data cost. Runs the trials that are missing."""
 
     tables: tuple[str, ...] = option(f"Table to print; can be repeated. Default: all of {', '.join(TABLES)}.", ())
     again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)

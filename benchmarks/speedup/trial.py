@@ -7,6 +7,7 @@ steps. `data_parallel` is the baseline without Atoll; with one machine, it is th
 from __future__ import annotations
 
 import functools
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
@@ -36,7 +37,7 @@ from benchmarks.conditions import Condition, mean_delay, missed_share
 from benchmarks.speedup.faults import Fault
 from benchmarks.speedup.tasks import Batch, Task
 from simulator.specs import MS, LearnerSpec, S
-from simulator.world import World
+from simulator.world import Unchecked, World
 from tests.support.reference.tensor_models import ModelBody, TensorMerger, parameters_by_name
 
 STEP_NS = 100 * MS
@@ -50,6 +51,8 @@ OUTAGE_AT = 0.1
 """Share of the run after which an outage begins."""
 DAYS = 2
 """Number of day-night cycles in a run. Each day lasts for half of a cycle's tokens."""
+POSITIONS_PER_STEP = 20
+"""Size of the leased data set, per step of a trial. A site reads four, so up to five sites need one epoch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +64,8 @@ class Machine:
     batch: float = 1.0
     joins_at: int = 0
     """Time of its start, in steps of a machine of speed 1."""
+    leaves_at: int = 0
+    """Time at which it gets SIGTERM, in the same unit; 0: it stays."""
     borrowed: bool = False
     """Whether it takes part only by day. Needs a length in batches."""
     site: int | None = None
@@ -92,6 +97,8 @@ class Trial:
     """Times that a random learner is killed. It returns DOWN_STEPS later, with a fresh optimizer."""
     outage_rounds: int = 0
     """Length of one period in which nothing is merged, because the syncer's store is full."""
+    counts_repeats: bool = False
+    """Whether the machines also lease positions in a data set, to count repeats. Their samples stay random."""
     settings: dict[str, Any] = field(default_factory=dict)
     """The owner's options that differ from the defaults."""
     condition: Condition | None = None
@@ -135,6 +142,22 @@ class Outcome:
     """Share of the uploads that have missed their slot, under a condition."""
     spikes: list[int] | None = None
     """The steps at which the status would report a spike, for all machines. None: they were not counted."""
+    repeats: float | None = None
+    """Share of the rows that any machine had read before, if they were counted."""
+
+
+class RowCounter(Unchecked):
+    """Counts how often the training loops receive each position in the data."""
+
+    def __init__(self, world: object = None) -> None:
+        self.times = Counter[int]()
+
+    def received_rows(self, learner: object, positions: Sequence[int]) -> None:
+        self.times.update(positions)
+
+
+class TrialWorld(World):
+    checkers_type = RowCounter
 
 
 class Trainee:
@@ -222,15 +245,17 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
     merger = functools.cache(lambda world: TensorMerger(run.config, run.layout))
     bodies: dict[SessionId, TraineeBody] = {}
     specs = {_spec(trial, index, machine, task, run): machine for index, machine in enumerate(trial.machines)}
-    world = World(
+    world = TrialWorld(
         seed=trial.seed,
         learners=[spec for spec, machine in specs.items() if not machine.borrowed],
         new_run=run,
+        dataset_rows=POSITIONS_PER_STEP * trial.steps if trial.counts_repeats else 0,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
         make_merger=merger,
         merge_ns=2 * MS if trial.condition is None else trial.condition.fragment_merge_ns(run.layout),
     )
     _schedule_kills(world, trial)
+    _schedule_departures(world, trial)
     _schedule_outage(world, trial)
     if borrowed := [spec for spec, machine in specs.items() if machine.borrowed]:
         _follow_days(world, trial, borrowed, lent=False)
@@ -251,6 +276,9 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
     if trial.condition is not None:
         tape = world.syncer.tape
         outcome = replace(outcome, delay_steps=round(mean_delay(tape).steps, 1), missed=round(missed_share(tape), 3))
+    if trial.counts_repeats:
+        times = world.checkers.times
+        outcome = replace(outcome, repeats=round(1 - len(times) / times.total(), 4))
     return replace(outcome, rounds=rounds, bits=bits, steps=steps, named=_first_fault_rounds(world), excluded=excluded)
 
 
@@ -263,6 +291,17 @@ def _schedule_kills(world: World, trial: Trial) -> None:
 
     for _ in range(trial.kills):
         world.at(int(random.integers(INTERVAL, trial.steps - INTERVAL)) * trial.step_ns, kill)
+
+
+def _schedule_departures(world: World, trial: Trial) -> None:
+    def terminate(name: str) -> None:
+        learner = world.agents[name].learner
+        assert learner is not None
+        learner.terminate()
+
+    for index, machine in enumerate(trial.machines):
+        if machine.leaves_at:
+            world.at(machine.leaves_at * trial.step_ns, functools.partial(terminate, f"l{index}"))
 
 
 def _schedule_outage(world: World, trial: Trial) -> None:

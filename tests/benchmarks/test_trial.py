@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
 from benchmarks.recipe.data import Corpus
+from benchmarks.speedup.results import Job, train
 from benchmarks.speedup.tasks import Batch, Classification, Languages, Text
 from benchmarks.speedup.trial import Machine, Trial, data_parallel, decoupled
 
@@ -116,6 +118,14 @@ def test_a_faulty_site__is_named__and_does_little_harm(fault: str) -> None:
 @pytest.mark.slow
 def test_a_sound_learner_that_differs__is_not_named(trial: Trial) -> None:
     assert not decoupled(trial, Points()).named
+
+
+@pytest.mark.parametrize(("fleet", "seed"), [("replaced", 1), ("one-arrives", 2), ("two-arrive", 3)])
+@pytest.mark.slow
+def test_an_arrival__gets_nobody_named__and_repeats_no_rows(fleet: str, seed: int, tmp_path: Path) -> None:
+    outcome = train(Job("tutorial", 400, 0.01, seed, fleet, atoll=True, batches=400, translated=True), tmp_path)
+    assert (outcome.named, outcome.excluded) == ({}, [])
+    assert outcome.repeats < 0.01
 
 
 @pytest.mark.slow
