@@ -24,7 +24,7 @@ from atoll.method.similarity import (
 from atoll.protocol.sites import voter_of
 from atoll.syncer.shard.arrivals import InspectedRange, inspect_range, sketch_of
 from atoll.tensors import kernels
-from atoll.tensors.layout import TensorSpec, make_layout
+from atoll.tensors.layout import Layout, TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
 from atoll.tensors.sketches import SKETCH_VALUES, direction, sketch_size
 
@@ -82,18 +82,30 @@ def test_a_model_of_one_fragment__is_judged_by_it() -> None:
     assert summary((0.0, 0.5)) == pytest.approx((0.0, 0.5, 0.1, 1.0))
 
 
-def test_a_sliced_output_layer_with_its_bias__counts_in_one_sketch() -> None:
-    shapes = {"hidden": (256, 256), "output": (8192, 32), "output_bias": (8192,)}
-    layout = make_layout([TensorSpec(name, shape, "float32") for name, shape in shapes.items()], 5)
-    with_output = []
+def sketches_with(name: str, layout: Layout) -> set[int]:
+    """Return the fragments whose sketch depends on the tensors whose names begin with `name`."""
+    found = set()
     for fragment in layout.fragments:
-        parts = [np.full(tensor.size, tensor.name != "hidden", np.float32) for tensor in fragment.tensors]
+        parts = [np.full(tensor.size, tensor.name.startswith(name), np.float32) for tensor in fragment.tensors]
         payload = np.concatenate(parts).view(np.uint8)
         grid = Grid(fragment, "fp32")
         sketch = sketch_of([inspect_range(payload, grid, index, "fp32") for index in range(len(grid))])
-        with_output.append(direction([sketch]) is not None)
-    assert sum(with_output) == 1
-    assert sorted(map(sketch_size, layout.fragments)) == [0, 0, 0, SKETCH_VALUES, SKETCH_VALUES]
+        if direction([sketch]) is not None:
+            found.add(fragment.index)
+    return found
+
+
+@pytest.mark.parametrize(("fragments", "hidden_rows"), [(5, 256), (2, 16), (4, 16)])
+def test_a_sliced_output_layer__spoils_at_most_one_sketch__and_never_the_only_one(
+    fragments: int, hidden_rows: int
+) -> None:
+    shapes = {"hidden": (hidden_rows, 256), "output": (8192, 32), "output_bias": (8192,)}
+    layout = make_layout([TensorSpec(name, shape, "float32") for name, shape in shapes.items()], fragments)
+    with_output = sketches_with("output", layout)
+    with_hidden = sketches_with("hidden", layout)
+    assert len(with_output) <= 1
+    assert with_hidden - with_output
+    assert {fragment.index for fragment in layout.fragments if sketch_size(fragment)} == with_output | with_hidden
 
 
 def clips(*sizes: tuple[str, float, int], batches: tuple[int, ...] = (64,) * 11) -> list[float]:

@@ -3,7 +3,7 @@
 The cosine between two sketches is close to the cosine between their deltas. The projection is linear, so each range of
 a fragment is sketched separately (`kernels.sketch`), and the results are added.
 
-Each tensor counts in the sketch of only one fragment, because method/similarity.py can outvote only one.
+Each tensor counts in the sketch of at most one fragment, because method/similarity.py can outvote only one.
 """
 
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from hashlib import shake_128
 
 import numpy as np
 
-from atoll.tensors.layout import Fragment
+from atoll.tensors.layout import Fragment, RowSlice
 
 SKETCH_VALUES = 2039
 """Length of a sketch. It is a prime, so that the columns of a matrix spread over the whole sketch."""
@@ -21,12 +21,14 @@ SKETCH_BYTES = 4 * SKETCH_VALUES
 def sketched_tensors(fragment: Fragment) -> frozenset[int]:
     """Return the indices of the tensors that a fragment's sketch covers.
 
-    A sliced tensor is represented by its first slice. Matrices also represent their biases, which may be in another
-    fragment, so vectors count only in a fragment without matrices.
+    These are its whole matrices, because a slice of a huge output layer would drown them out. Without any, they are its
+    first slices. Vectors count only in a fragment without matrices, because a bias may be far from its matrix.
     """
     tensors = dict(enumerate(fragment.parameters.tensors))
     matrices = {index: tensor for index, tensor in tensors.items() if len(tensor.shape) > 1}
-    return frozenset(index for index, tensor in (matrices or tensors).items() if tensor.start == 0)
+    whole_matrices = {index: tensor for index, tensor in matrices.items() if not isinstance(tensor, RowSlice)}
+    candidates = whole_matrices or matrices or tensors
+    return frozenset(index for index, tensor in candidates.items() if tensor.start == 0)
 
 
 def sketch_size(fragment: Fragment) -> int:
