@@ -120,10 +120,13 @@ def test_a_sound_learner_that_differs__is_not_named(trial: Trial) -> None:
     assert not decoupled(trial, Points()).named
 
 
-@pytest.mark.parametrize(("fleet", "seed"), [("replaced", 1), ("one-arrives", 2), ("two-arrive", 3)])
+@pytest.mark.parametrize(
+    ("recipe", "fleet", "seed"),
+    [("tutorial", "two-arrive", 3), ("tutorial", "one-arrives", 2), ("wide-output", "replaced", 1)],
+)
 @pytest.mark.slow
-def test_an_arrival__gets_nobody_named__and_repeats_no_rows(fleet: str, seed: int, tmp_path: Path) -> None:
-    outcome = train(Job("tutorial", 400, 0.01, seed, fleet, atoll=True, batches=400, translated=True), tmp_path)
+def test_an_arrival__gets_nobody_named__and_repeats_no_rows(recipe: str, fleet: str, seed: int, tmp_path: Path) -> None:
+    outcome = train(Job(recipe, 400, 0.01, seed, fleet, atoll=True, batches=400, translated=True), tmp_path)
     assert (outcome.named, outcome.excluded) == ({}, [])
     assert outcome.repeats < 0.01
 

@@ -26,7 +26,7 @@ from atoll.syncer.shard.arrivals import InspectedRange, inspect_range, sketch_of
 from atoll.tensors import kernels
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
-from atoll.tensors.sketches import SKETCH_VALUES, direction, sketch_size
+from atoll.tensors.sketches import SKETCH_VALUES, read_sketch, sketch_size
 
 X, Y = np.eye(2)
 
@@ -90,7 +90,7 @@ def sketches_with(name: str, layout: Layout) -> set[int]:
         payload = np.concatenate(parts).view(np.uint8)
         grid = Grid(fragment, "fp32")
         sketch = sketch_of([inspect_range(payload, grid, index, "fp32") for index in range(len(grid))])
-        if direction([sketch]) is not None:
+        if read_sketch([sketch]) is not None:
             found.add(fragment.index)
     return found
 
@@ -138,7 +138,7 @@ def test_nobody_is_cut__by_one_other_site__or_by_idle_ones() -> None:
 @pytest.mark.parametrize("value", [0.0, np.inf, np.nan, 3e38])
 def test_a_sketch_that_is_zero_or_overflows__has_no_direction(value: float) -> None:
     part = np.full(SKETCH_VALUES, value, dtype=np.float32).tobytes()
-    assert direction([part, part, b"", b"odd"]) is None
+    assert read_sketch([part, part, b"", b"odd"]) is None
 
 
 def test_sketch_of_many_ranges__does_not_amplify_what_they_share() -> None:
@@ -147,6 +147,6 @@ def test_sketch_of_many_ranges__does_not_amplify_what_they_share() -> None:
 
     def sketch() -> np.ndarray:
         ranges = (kernels.sketch(common + chance.standard_normal(8192, np.float32)) for _ in range(278))
-        return direction([sketch_of([InspectedRange(b"", (), each) for each in ranges])])
+        return read_sketch([sketch_of([InspectedRange(b"", (), each) for each in ranges])]).unit
 
     assert abs(sketch() @ sketch()) < 0.1

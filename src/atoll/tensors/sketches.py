@@ -8,6 +8,7 @@ Each tensor counts in the sketch of at most one fragment, because method/similar
 
 from collections.abc import Iterable
 from hashlib import shake_128
+from typing import NamedTuple
 
 import numpy as np
 
@@ -49,9 +50,16 @@ def add_sketches(parts: Iterable[np.ndarray]) -> np.ndarray:
         return sum(parts, np.zeros(SKETCH_VALUES, dtype=np.float32))
 
 
-def direction(parts: Iterable[bytes]) -> np.ndarray | None:
-    """Return the unit vector of a sketch that is given in parts; None if it is missing, zero or not finite."""
+class Sketch(NamedTuple):
+    """The direction and the approximate norm of the sketched tensors of one delta."""
+
+    unit: np.ndarray
+    norm: float
+
+
+def read_sketch(parts: Iterable[bytes]) -> Sketch | None:
+    """Return a sketch that is given in parts; None if it is missing, zero or not finite."""
     whole = add_sketches(np.frombuffer(part, dtype=np.float32) for part in parts if len(part) == SKETCH_BYTES)
     wide = whole.astype(np.float64)
-    length = np.sqrt((wide * wide).sum())
-    return wide / length if 0 < length < np.inf else None
+    norm = float(np.sqrt((wide * wide).sum()))
+    return Sketch(wide / norm, norm) if 0 < norm < np.inf else None

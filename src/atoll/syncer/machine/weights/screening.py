@@ -28,7 +28,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
-from atoll.tensors.sketches import direction, sketch_size
+from atoll.tensors.sketches import read_sketch, sketch_size
 
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
@@ -109,13 +109,9 @@ class Evidence:
         return None
 
 
-def _norm_ratios(contributions: Sequence[Contribution]) -> list[float]:
-    """Return the length of each delta, relative to the deltas of the other sites."""
-    sizes = []
-    for contribution in contributions:
-        announce = contribution.announce
-        sizes.append(Size(voter_of(contribution.session.name), contribution.norm, announce.c_steps, announce.c_tokens))
-    return norm_ratios(sizes)
+def _size_of(contribution: Contribution, norm: float) -> Size:
+    announce = contribution.announce
+    return Size(voter_of(contribution.session.name), norm, announce.c_steps, announce.c_tokens)
 
 
 class Screening:
@@ -139,15 +135,17 @@ class Screening:
             return
         members = []
         directions = []
-        for contribution, ratio in zip(contributions, _norm_ratios(contributions), strict=True):
+        sizes = []
+        for contribution in contributions:
             member = self._roster.by_session(contribution.session)
-            unit = direction(part.sketch for _, part in sorted(contribution.parts.items()))
-            if member is not None and unit is not None:
+            sketch = read_sketch(part.sketch for _, part in sorted(contribution.parts.items()))
+            if member is not None and sketch is not None:
                 tokens = contribution.announce.c_tokens
                 votes = not self._roster.is_excluded(member)
-                members.append((member, ratio))
-                directions.append(Direction(voter_of(member.session.name), unit, tokens, votes))
-        for (member, ratio), similarity in zip(members, similarities(directions), strict=True):
+                members.append(member)
+                directions.append(Direction(voter_of(member.session.name), sketch.unit, tokens, votes))
+                sizes.append(_size_of(contribution, sketch.norm))
+        for member, similarity, ratio in zip(members, similarities(directions), norm_ratios(sizes), strict=True):
             if similarity is not None:
                 evidence = self._evidence_of(member.session.name)
                 evidence.comparisons.append(Comparison(fragment, self._sketch_sizes[fragment], similarity, ratio))
@@ -160,7 +158,8 @@ class Screening:
         With private data, the longest delta comes from the site whose data the model fits worst, and it must count.
         """
         if not (self._ctx.config.locked or self._ctx.config.weighting == "paper" or self._ctx.fleet.private):
-            for contribution, ratio in zip(inputs, _norm_ratios(inputs), strict=True):
+            sizes = [_size_of(contribution, contribution.norm) for contribution in inputs]
+            for contribution, ratio in zip(inputs, norm_ratios(sizes), strict=True):
                 contribution.clip = clip_factor(ratio)
 
     def follow_settings(self) -> None:
