@@ -10,11 +10,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method.similarity import Direction, Size, clip_factor, norm_ratios, similarities
+from atoll.method.similarity import (
+    Comparison,
+    Direction,
+    RoundSummary,
+    Similarity,
+    Size,
+    clip_factor,
+    norm_ratios,
+    similarities,
+    summarize_round,
+)
 from atoll.protocol.sites import voter_of
-from atoll.syncer.shard.arrivals import InspectedRange, sketch_of
+from atoll.syncer.shard.arrivals import InspectedRange, inspect_range, sketch_of
 from atoll.tensors import kernels
-from atoll.tensors.sketches import SKETCH_VALUES, direction
+from atoll.tensors.layout import Layout, TensorSpec, make_layout
+from atoll.tensors.ranges import Grid
+from atoll.tensors.sketches import SKETCH_VALUES, read_sketch, sketch_size
 
 X, Y = np.eye(2)
 
@@ -43,6 +55,57 @@ def test_a_learner_with_other_tokens__is_expected_to_agree_less(tokens: int) -> 
 
 def test_learners_of_a_site__share_a_vote__but_those_of_the_owner_do_not() -> None:
     assert len({voter_of(name) for name in ("l1@lab", "l2@lab", "l1", "lab", "l1@home")}) == 4
+
+
+def summary(*by_fragment: tuple[float, float], lengths: tuple[float, ...] = (1.0,) * 6) -> RoundSummary:
+    pairs = enumerate(zip(by_fragment, lengths, strict=False))
+    return summarize_round([Comparison(index, 100, Similarity(*found), length) for index, (found, length) in pairs])
+
+
+@pytest.mark.parametrize("others", [1, 2, 5])
+@pytest.mark.parametrize("output_layer", [(0.04, 0.89), (0.0, 0.1)], ids=["an old site", "a new site"])
+def test_one_fragment__cannot_make_a_site_disagree(output_layer: tuple[float, float], others: int) -> None:
+    found = summary(output_layer, *[(0.1, 0.1)] * others)
+    assert (found.own, found.expected) == pytest.approx((0.1, 0.1))
+
+
+def test_one_fragment__cannot_hide_a_fault() -> None:
+    found = summary((0.84, 0.85), *[(0.0, 0.4)] * 5)
+    assert (found.own, found.expected, found.noise) == pytest.approx((0.0, 0.4, 0.05))
+
+
+def test_one_fragment__cannot_make_a_site_too_long() -> None:
+    assert summary((0.1, 0.1), (0.1, 0.1), lengths=(1.0, 8.0)).norm_ratio == 1
+
+
+def test_a_model_of_one_fragment__is_judged_by_it() -> None:
+    assert summary((0.0, 0.5)) == pytest.approx((0.0, 0.5, 0.1, 1.0))
+
+
+def sketches_with(name: str, layout: Layout) -> set[int]:
+    """Return the fragments whose sketch depends on the tensors whose names begin with `name`."""
+    found = set()
+    for fragment in layout.fragments:
+        parts = [np.full(tensor.size, tensor.name.startswith(name), np.float32) for tensor in fragment.tensors]
+        payload = np.concatenate(parts).view(np.uint8)
+        grid = Grid(fragment, "fp32")
+        sketch = sketch_of([inspect_range(payload, grid, index, "fp32") for index in range(len(grid))])
+        if read_sketch([sketch]) is not None:
+            found.add(fragment.index)
+    return found
+
+
+@pytest.mark.parametrize(("fragments", "hidden_rows"), [(5, 256), (2, 16), (4, 16)])
+def test_a_sliced_output_layer__spoils_at_most_one_sketch__and_never_the_only_one(
+    fragments: int, hidden_rows: int
+) -> None:
+    shapes = {"hidden": (hidden_rows, 256), "output": (8192, 32), "output_bias": (8192,)}
+    layout = make_layout([TensorSpec(name, shape, "float32") for name, shape in shapes.items()], fragments)
+    with_output = sketches_with("output", layout)
+    with_hidden = sketches_with("hidden", layout)
+    assert len(with_output) <= 1
+    assert with_hidden - with_output
+    assert {fragment.index for fragment in layout.fragments if sketch_size(fragment)} == with_output | with_hidden
 
 
 def clips(*sizes: tuple[str, float, int], batches: tuple[int, ...] = (64,) * 11) -> list[float]:
@@ -75,7 +138,7 @@ def test_nobody_is_cut__by_one_other_site__or_by_idle_ones() -> None:
 @pytest.mark.parametrize("value", [0.0, np.inf, np.nan, 3e38])
 def test_a_sketch_that_is_zero_or_overflows__has_no_direction(value: float) -> None:
     part = np.full(SKETCH_VALUES, value, dtype=np.float32).tobytes()
-    assert direction([part, part, b"", b"odd"]) is None
+    assert read_sketch([part, part, b"", b"odd"]) is None
 
 
 def test_sketch_of_many_ranges__does_not_amplify_what_they_share() -> None:
@@ -84,6 +147,6 @@ def test_sketch_of_many_ranges__does_not_amplify_what_they_share() -> None:
 
     def sketch() -> np.ndarray:
         ranges = (kernels.sketch(common + chance.standard_normal(8192, np.float32)) for _ in range(278))
-        return direction([sketch_of([InspectedRange(b"", (), each) for each in ranges])])
+        return read_sketch([sketch_of([InspectedRange(b"", (), each) for each in ranges])]).unit
 
     assert abs(sketch() @ sketch()) < 0.1
