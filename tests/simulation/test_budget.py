@@ -11,7 +11,9 @@ from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.problems import ProblemKind
 from atoll.storage.tape.records import NoticeLine, ProblemsLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
+from simulator.world import World as PlainWorld
 from tests.simulation.world import World
+from tests.support.world_tapes import equal
 
 STEPS = 400
 BATCH = 3000
@@ -139,6 +141,33 @@ def test_dropped_work__is_trained_again__for_every_kind_of_length(unit: str, kin
     world.run()
     assert any(line.adopted for line in world.records(SlotLine))
     assert kept_share(world, 1500) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unit", UNITS)
+def test_peers_that_die_in_a_very_long_outage__make_the_schedule_skip_nothing(unit: str) -> None:
+    world = run_of(unit, steps=1500)
+    train_to(world, 0.05)
+    interrupt(world, "syncer", 130)
+    world.crash("l1")
+    world.crash("l2")
+    pass_time(world, 129)
+    survivor = world.sessions[0].machine
+    before = survivor.progress
+    pass_time(world, 12)
+    assert world.syncer.core.slots.progress.done == pytest.approx(before, abs=0.08)
+    assert survivor.progress == pytest.approx(before, abs=0.08)
+
+
+@pytest.mark.parametrize("progress", [0.999, 1.0])
+def test_run_that_begins_within_its_last_slot__ends(progress: float) -> None:
+    world = PlainWorld(seed=1, learners=equal(2), steps=600, fragments=2, interval=12)
+    world.run_until(lambda: world.syncer.core.fragments.seeded, limit_s=10)
+    world.syncer.core.slots.begin_at(progress)
+    for member in world.syncer.core.roster:
+        world.syncer.core.slots.send_pace(member)
+    world.run_until(lambda: world.syncer.over, limit_s=30)
+    assert all(each.machine.ledger.steps <= 12 for each in world.sessions)
 
 
 @pytest.mark.slow

@@ -78,6 +78,17 @@ def test_pause__merges_and_saves_all_work__so_sigterm_loses_none(
     assert world.syncer.snapshot().committed.ancestors()[-1].tokens == trained
 
 
+def test_pause__waits_for_the_upload_of_a_site_that_leaves_meanwhile() -> None:
+    learners = [LearnerSpec(name="near"), LearnerSpec(name="far", up_bytes_per_s=200_000)]
+    world = World(seed=1, learners=learners, fragments=4, fragment_values=150_000, steps=4800)
+    world.run_until(lambda: any(each.machine.ledger.steps >= 60 for each in world.sessions), limit_s=100)
+    world.syncer.pause()
+    next(each for each in world.sessions if each.session.name == "far").terminate()
+    world.run_until(lambda: not world.syncer.alive, limit_s=60)
+    trained = sum(learner.machine.ledger.tokens for learner in world.sessions)
+    assert world.syncer.snapshot().committed.ancestors()[-1].tokens == trained
+
+
 def test_spare_that_had_a_session__gives_up_once_no_syncer_answers() -> None:
     week_ns = 7 * 86_400 * S
     contact = SyncerContact(RunConfig(run_id="r", fragments=1, interval=8))

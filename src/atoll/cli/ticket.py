@@ -13,6 +13,7 @@ from atoll.cli.arguments import command
 from atoll.common.files.bucket import Location
 from atoll.common.limits import SITE_PATTERN, SITE_RULE
 from atoll.common.options import argument, option
+from atoll.common.stdio import warn
 from atoll.common.units import interval_s
 from atoll.control.tickets import check_run, extend_ticket, issue_ticket, replace_owner_ticket, tickets_of
 from atoll.errors import ConfigError, RunError
@@ -149,6 +150,8 @@ def revoke(options: Revoke) -> int:
         raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")
     revoke_site_ticket(run, ticket)
     print(f"the ticket of site {site} is revoked")
+    if not ticket.digest:
+        warn(f"its file was damaged, so a restored copy would be valid; to rule that out, revoke {OWNER} with --key")
     return 0
 
 

@@ -330,6 +330,8 @@ class Report:
     """Mean over the contributions since the previous value. It is sent about once per round."""
     draw: Draw | None = None
     """The order in which the learner reads, unless leases alone rule out repeats."""
+    progress: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    """The learner's estimate of the run's progress, which its schedule has followed."""
     is_waiting: bool = False
     """Whether the learner has stopped, for a pause or at the run's estimated end. It repeats such a report."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from atoll.method.weighting import APART_STEPS
 from atoll.protocol.config import length_in, with_changes
 from atoll.storage.tape.records import QuorumLine, Record, SettingsLine, SlotLine, TrafficLine
 
@@ -20,6 +21,7 @@ class Traffic:
         self.stretch = 1
         self._bits = 16 if world.config.locked else max(2, world.config.bits or 16)
         self._covered = self._stretch_slot = self._bits_slot = 0
+        self._dropped = 0
         self._over = False
         self._band_rows = {world.config.first_band_rows}
         self.of_slot: dict[int, tuple[int, int]] = {}
@@ -46,12 +48,23 @@ class Traffic:
                 stretch = self.open_stretch if record.needed else 1
                 assert record.stretch == stretch, f"slot {record.slot} is {record.stretch} times as long"
                 self.of_slot[record.slot] = record.stretch, self._bits
-                self._covered = record.steps // self._config.slot_steps
+                self._count_slots(record)
                 self._over = record.progress == 1
                 assert not self._length.steps or record.progress == self._covered / self._slots
             case SlotLine() if record.merged:
                 assert record.bits == (16 if record.exact else self.of_slot[record.slot][1]), f"bits of {record.slot}"
                 assert record.band_rows in self._band_rows, "the tape has announced the width"
+
+    def _count_slots(self, line: QuorumLine) -> None:
+        """All slots count toward a length in steps, except a part of an outage whose work is dropped (R43)."""
+        slots = line.steps // self._config.slot_steps - self._dropped
+        new_slots = slots - self._covered
+        if self._length.steps and (new_slots - line.stretch) * self._config.slot_steps >= APART_STEPS:
+            kept = round(line.progress * self._slots) - self._covered
+            assert 1 <= kept <= new_slots, f"{kept} of the outage's {new_slots} slots count"
+            self._dropped += new_slots - kept
+            new_slots = kept
+        self._covered += new_slots
 
     def _changed(self, line: TrafficLine) -> None:
         config = self._config

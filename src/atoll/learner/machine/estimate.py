@@ -24,8 +24,8 @@ class ProgressEstimate:
         self._reading = Reading()
         """The newest reading, with the step from which this learner counts on."""
         self._newest_slot_at_step = 0
-        self.progress = 0.0
-        """Progress for schedules, 0 to 1. It does not follow an estimate that falls by less than a round."""
+        self._followed = 0.0
+        """The estimate that the schedule follows. It ignores a fall by less than a round."""
         self.is_at_end = False
         """Whether the estimate has reached the run's length."""
         self.slot_limit = config.slots_in(NO_LENGTH)
@@ -39,6 +39,11 @@ class ProgressEstimate:
         """Whether merges have been missing for so long that the run will keep only one learner's work (R43)."""
 
     @property
+    def progress(self) -> float:
+        """Progress for schedules, from 0 to 1."""
+        return 1.0 if self.is_at_end else self._followed
+
+    @property
     def length(self) -> Length:
         """The length of the run."""
         return self.received.length
@@ -48,7 +53,7 @@ class ProgressEstimate:
         is_extended = progress.length > self.length
         if is_extended:
             self._reading = self._reading.scaled(self.length.amount / progress.length.amount)
-            self.progress = progress.done
+            self._followed = progress.done
         if is_extended or progress.done > self.received.done:
             self._newest_slot_at_step = steps
         reading = progress.reading
@@ -74,9 +79,11 @@ class ProgressEstimate:
         estimate = min(1.0, round(estimate, DECIMALS))
         self.is_at_end = estimate == 1
         # Most readings differ a little from the estimate. The schedule then stands still, instead of shaking.
-        is_small_setback = 0 < self.progress - estimate <= round_steps * self._reading.fleet_per_step
-        if not is_small_setback:
-            self.progress = estimate
+        is_small_setback = 0 < self._followed - estimate <= round_steps * self._reading.fleet_per_step
+        # A learner that waits at the end may be told to go on, and must not do that at the schedule's last rate.
+        is_provisional = self.is_at_end and not config.locked
+        if not (is_small_setback or is_provisional):
+            self._followed = estimate
 
     def _extrapolate(self, steps: int) -> float:
         """Assume that the fleet trains on as at the newest reading, unless the run will drop the others' work."""

@@ -541,8 +541,14 @@ class LearnerMachine:
         forecast = self._forecast
         link = self._link.speed(forecast.round_trip_ns, forecast.queue_ns, is_remote=forecast.is_remote)
         delay = self._incoming.delays.take_mean()
-        passes = self._estimate.passes
-        report = Report(self.ledger.counters(), link=link, passes=passes, delay=delay, is_waiting=is_waiting)
+        report = Report(
+            self.ledger.counters(),
+            link=link,
+            passes=self._estimate.passes,
+            delay=delay,
+            progress=self.progress,
+            is_waiting=is_waiting,
+        )
         self._actions.append(SendMessage(report))
 
     def _give_up_if_overdue(self) -> None:

@@ -117,6 +117,7 @@ class TrainingMessages:
         report_repeats(self._ctx, self._roster)
         self._slots.progress.count_passes(member, report.passes)
         self._slots.count_steps(member, new_steps)
+        member.position.estimate = report.progress
         member.position.has_stopped = report.is_waiting
         if report.is_waiting:
             self._slots.answer_wait(member)

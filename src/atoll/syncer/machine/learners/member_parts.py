@@ -173,6 +173,8 @@ class RunPosition:
     """The number for checkpoints in its newest report."""
     reading: Reading | None = None
     """The newest reading of the run's progress for this learner."""
+    estimate: float = 0.0
+    """The run's progress according to its newest report."""
     has_stopped: bool = False
     """Whether its newest report says that it waits, and the syncer has not told it to go on."""
 

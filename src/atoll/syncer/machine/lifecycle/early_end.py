@@ -113,11 +113,11 @@ class EarlyEnd:
 
         A stalled learner may be hung, so the run does not wait for it.
         """
+        is_uploading = any(member.reachable for member in self._roster.uploaders())
         if not self.has_restarted_sites:
             can_merge = self._finish.phase is Phase.RUNNING and not self._fragments.lost
-            return can_merge and self._slots.has_work_to_flush()
-        is_training = any(member.training for member in self._roster)
-        return is_training or any(member.reachable for member in self._roster.uploaders())
+            return can_merge and (is_uploading or self._slots.has_work_to_flush())
+        return is_uploading or any(member.training for member in self._roster)
 
     def _mark_waiting_learners(self) -> None:
         """Record that nobody trains, so that the run's clock stands still until the next syncer starts."""

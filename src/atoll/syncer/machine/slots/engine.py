@@ -48,7 +48,7 @@ def _has_announced(member: Member, number: int) -> bool:
 
 def _has_flushed(member: Member, number: int, fragment: int) -> bool:
     """Return whether a learner has stopped, and has nothing more to upload for slot `number` of this fragment."""
-    if not member.position.has_stopped:
+    if not member.position.has_stopped or member.pace.catching_up:  # After an outage, its steps must count first.
         return False
     contribution = member.open.get(fragment)
     if contribution is None:
@@ -269,6 +269,9 @@ class SlotEngine:
         """
         if self._config.locked or self._roster.ready():
             return False
+        return self._close_next_for(self._due_handovers())
+
+    def _due_handovers(self) -> list[Contribution]:
         left = [member for member in self._roster.with_settling() if member.end.reason.code in HANDOVERS]
         is_uploading = any(member.reachable for member in left)
         needs_memory = _waits_for_memory_of(self.reached + 1, left)
@@ -279,7 +282,7 @@ class SlotEngine:
                 blocks_upload = member.uploading and contribution.announce.own_step < member.account.received.steps
                 if blocks_upload or needs_memory or not is_uploading:
                     contributions.append(contribution)
-        return self._close_next_for(contributions)
+        return contributions
 
     def has_work_to_flush(self) -> bool:
         """Return whether a ready learner still trains or has unmerged work, and a slot is left for that."""
@@ -297,8 +300,8 @@ class SlotEngine:
         ready = self._roster.ready()
         if self._is_backed_up(fragment) or not all(_has_flushed(member, number, fragment) for member in ready):
             return False
-        offered = (contribution for member in ready for contribution in member.open.values())
-        return self._close_next_for(offered)
+        offered = [contribution for member in ready for contribution in member.open.values()]
+        return self._close_next_for([*offered, *self._due_handovers()])
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum, to get these contributions merged. Return whether it closed.

@@ -9,7 +9,6 @@ Learners and monitors receive progress as a number from 0 to 1, and never derive
 """
 
 from collections.abc import Callable, Iterable
-from math import ceil
 
 from atoll.common.limits import COUNT_MAX
 from atoll.method.token_units import stride_of
@@ -102,10 +101,12 @@ class RunProgress:
         return 0 < self.length.epochs <= round(self.epochs, EPOCH_DECIMALS)
 
     def is_complete(self, step_ns: Callable[[], int]) -> bool:
-        """Return whether the run's epochs or tokens are trained, so that its last slot need not wait for more steps."""
+        """Return whether the run's length is trained, so that its last slot need not wait for more steps."""
         if self._config.locked:
             return False
-        if not self.length.tokens:
+        if self.length.steps:  # A run may be reopened at its end.
+            return self.done >= 1
+        if self.length.epochs:
             return self.all_epochs_read
         # Counting the tokens of a large fleet after every report is slow, so that begins two slots before the end.
         is_near_end = self._looks_spent or self.done + 2 * self._slot_progress >= 1
@@ -188,18 +189,21 @@ class RunProgress:
         config = self._config
         votes = self.votes(self._roster.ready())
         slots = self.stretch if needed else self._count_last_steps()
-        kept_share = 1.0
+        adopts = False
         if 0 < needed <= len(votes) and not config.locked:
             # The votes are sorted, so this is the highest clock that `needed` learners have reached.
             slots = (votes[-needed] - self.steps) // config.slot_steps
-            kept_share = self._backlog.kept_share((slots - self.stretch) * config.slot_steps)
-            if kept_share == 1:
+            adopts = self._backlog.are_models_apart((slots - self.stretch) * config.slot_steps)
+            if not adopts:
                 slots = min(slots, self._slots_left)
         unmerged_slots = slots - self.stretch if needed else 0
-        if unmerged_slots >= self.stretch * config.fragments or kept_share < 1:
+        if unmerged_slots >= self.stretch * config.fragments or adopts:
             self._backlog.begin(number, unmerged_slots * config.slot_steps)
         self._track_backlog(slots)
-        self._count_toward_length(slots, kept_share, step_ns)  # Like `is_complete`, it needs the old clocks.
+        if adopts and not self.length.tokens:
+            self._count_adopted_work(slots)
+        else:
+            self._count_toward_length(slots, step_ns)  # Like `is_complete`, it needs the old clocks.
         self.steps += slots * config.slot_steps
         for member in self._roster:
             if not member.ready:  # Others have covered this time, so the steps that it took offline must not count.
@@ -212,15 +216,28 @@ class RunProgress:
             self._backlog_steps = 0
         return slots
 
-    def _count_toward_length(self, slots: int, kept_share: float, step_ns: int) -> None:
-        """Update the progress for a slot that covers this many. Only the kept share of its work counts (R43)."""
-        length = self.length
-        if length.steps:
-            kept_slots = min(ceil(kept_share * slots), self._slots_left)
-            self.done = (self._slots - self._slots_left + kept_slots) / self._slots
-        elif length.epochs:
-            new_epochs = self.epochs - self.done * length.epochs
-            self.epochs -= (1 - kept_share) * new_epochs
+    def _count_adopted_work(self, slots: int) -> None:
+        """Update a run by steps or epochs that drops all work of an outage, except that of one learner (R43).
+
+        That learner has counted only its share of the fleet that it last knew. So the run continues at its position,
+        even if the others have died meanwhile.
+        """
+        estimate = max(self._roster.ready(), key=lambda member: member.unmerged_tokens).position.estimate
+        if self.length.steps:
+            kept_slots = round((estimate - self.done) * self._slots)
+            self._count_slots(max(1, min(kept_slots, slots, self._slots_left)))
+        else:
+            self.epochs = min(self.epochs, max(self.done, estimate) * self.length.epochs)
+            self.done = self._epochs_share()
+
+    def _count_slots(self, slots: int) -> None:
+        self.done = (self._slots - self._slots_left + slots) / self._slots
+
+    def _count_toward_length(self, slots: int, step_ns: int) -> None:
+        """Update the progress for a slot that covers this many."""
+        if self.length.steps:
+            self._count_slots(slots)
+        elif self.length.epochs:
             self.done = self._epochs_share()
         else:
             done = max(self.done, min(self._spent_share(step_ns), 1.0))
@@ -313,7 +330,9 @@ class RunProgress:
         if not self._has_heard_all():
             return False
         if self.length.steps:
-            done = round(self.done + max(0, member.position.clock - self.steps) / self.length.steps, 12)
+            # The rest counts in whole slots, even if the run has begun in the middle of one.
+            end_clock = self.steps + self._slots_left * self._config.slot_steps
+            done = 1 - (end_clock - max(member.position.clock, self.steps)) / self.length.steps
         elif self.length.epochs:
             done = self._epochs_share()
         else:

@@ -56,14 +56,8 @@ class Backlog:
             self.adopted = adoption.session
         self.begin(slot)
 
-    def kept_share(self, steps: int) -> float:
-        """Return the share of the ready learners' unmerged work that the run keeps after an outage of this length."""
-        tokens = [member.unmerged_tokens for member in self._roster.ready()]
-        if not self._are_models_apart(steps) or not any(tokens):
-            return 1.0
-        return max(tokens) / sum(tokens)
-
-    def _are_models_apart(self, steps: int) -> bool:
+    def are_models_apart(self, steps: int) -> bool:
+        """Return whether the run keeps only one learner's work after an outage of this length."""
         config = self._ctx.config
         return steps >= APART_STEPS and not (self._ctx.fleet.private or config.weighting == "paper" or config.locked)
 
@@ -72,7 +66,7 @@ class Backlog:
         config = self._ctx.config
         if config.weighting == "paper" or config.locked:
             return
-        are_models_apart = self._are_models_apart(steps)
+        are_models_apart = self.are_models_apart(steps)
         continues_last_outage = slot < self._slot + OPEN_ROUNDS * config.fragments
         self._adopts = are_models_apart or (self._adopts and continues_last_outage)
         if are_models_apart or not self._adopts:
