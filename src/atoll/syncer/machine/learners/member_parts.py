@@ -175,6 +175,8 @@ class RunPosition:
     """The newest reading of the run's progress for this learner."""
     estimate: float = 0.0
     """The run's progress according to its newest report."""
+    has_dropped_passes: bool = False
+    """Whether its queued reports are about an outage whose work the run has dropped."""
     has_stopped: bool = False
     """Whether its newest report says that it waits, and the syncer has not told it to go on."""
 

@@ -171,7 +171,9 @@ class RunProgress:
         """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
         new_passes = member.position.record_passes(passes, member.pace.reported_steps)
         epochs = self.epochs
-        if not self._roster.is_excluded(member):
+        if member.position.has_dropped_passes:
+            member.position.has_dropped_passes = member.pace.catching_up
+        elif not self._roster.is_excluded(member):
             epochs += new_passes
         if self._ctx.fleet.private:
             member.position.epochs = max(member.position.epochs, self.epochs) + new_passes
@@ -229,6 +231,8 @@ class RunProgress:
         else:
             self.epochs = min(self.epochs, max(self.done, estimate) * self.length.epochs)
             self.done = self._epochs_share()
+            for member in self._roster:
+                member.position.has_dropped_passes = not (member.ready and _is_up_to_date(member))
 
     def _count_slots(self, slots: int) -> None:
         self.done = (self._slots - self._slots_left + slots) / self._slots
@@ -311,8 +315,7 @@ class RunProgress:
 
     def _has_heard_all(self) -> bool:
         """Return whether the ready learners' reports are up to date. Otherwise a reading would be too low."""
-        timers = (member.pace for member in self._roster.ready())
-        return not any(timer.catching_up or timer.reported_at_ns is None for timer in timers)
+        return all(map(_is_up_to_date, self._roster.ready()))
 
     def _take_readings(self) -> None:
         if self._has_heard_all():
@@ -370,6 +373,11 @@ class RunProgress:
             batch_divisor=changes.batch_divisor,
             must_restart=member.setup.must_restart,
         )
+
+
+def _is_up_to_date(member: Member) -> bool:
+    """Return whether this syncer has had a report from a learner, and no more are queued."""
+    return member.pace.reported_at_ns is not None and not member.pace.catching_up
 
 
 def _reading_for(member: Member, done: float, speed: FleetSpeed) -> Reading:
