@@ -53,7 +53,7 @@ def test_learner_at_the_end_without_a_syncer__saves__and_finishes_once_it_is_bac
     syncer.kill()
     wait_for(lambda: "its model is saved" in ranks[0].errors, "the saved model")
     assert len(list(tmp_path.glob("*.safetensors"))) == 1
-    syncer = start("syncer", run_dir=str(tmp_path / "run"), port=port, settings=settings)
+    syncer = start("syncer", port=port, settings=settings, resume=True)
     [(steps, _)] = {(done["steps"], done["hash"]) for done in (rank.expect("done") for rank in ranks)}
     assert 200 <= steps <= 208
     assert syncer.wait() == 0
