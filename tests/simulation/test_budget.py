@@ -159,6 +159,16 @@ def test_peers_that_die_in_a_very_long_outage__make_the_schedule_skip_nothing(un
     assert survivor.progress == pytest.approx(before, abs=0.08)
 
 
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(
+    "length", [{"steps": 48}, {"steps": 0, "tokens": 48_000}, {"steps": 0, "epochs": 1.0}], ids=str
+)
+def test_learners_that_stop_at_the_end__still_give_every_fragment_an_exact_update(length: dict, count: int) -> None:
+    world = World(seed=1, learners=equal(count, batches=48), fragments=3, interval=12, **length)
+    world.run()
+    assert {line.fragment for line in world.records(SlotLine) if line.exact and line.merged} == {0, 1, 2}
+
+
 @pytest.mark.parametrize("progress", [0.999, 1.0])
 def test_run_that_begins_within_its_last_slot__ends(progress: float) -> None:
     world = PlainWorld(seed=1, learners=equal(2), steps=600, fragments=2, interval=12)

@@ -507,7 +507,8 @@ class LearnerMachine:
             self._incoming.on_applied(fragment, self._now_ns)
 
     def _capture_planned(self) -> None:
-        if self._contact.connected:
+        # The last step stays for the final round. A fragment without work in it would get no update in fp32 (R22).
+        if self._contact.connected and not self._estimate.is_at_end:
             self._outgoing.capture_planned(self._planner(), self._now_ns)
 
     def _planner(self) -> CapturePlanner:

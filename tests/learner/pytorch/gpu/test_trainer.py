@@ -24,6 +24,7 @@ def train(case: str, folder: Path) -> int:
     from accelerate import cpu_offload
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
+    from atoll import JoinOptions
     from atoll.integrations.transformers import AtollCallback
     from atoll.testing.trial_script import Counter
 
@@ -46,7 +47,8 @@ def train(case: str, folder: Path) -> int:
         gc.collect()
         state.limit = state.peak + 20_480
         state.peak = state.used
-    trainer = trainer_of(AtollCallback(), Faults(), max_steps=48)
+    options = JoinOptions(local_frozen=("embed.*",) if case == "offloaded" else ())  # no other one can be compared
+    trainer = trainer_of(AtollCallback(options=options), Faults(), max_steps=48)
     if case == "offloaded":  # this is what device_map="auto" does with layers that do not fit
         cpu_offload(model.embed.requires_grad_(False).cpu(), device)
         trainer.accelerator.device_placement = False

@@ -20,7 +20,7 @@ def check_run(output: str, run: Path) -> dict:
     """Check that the learner has learned, and ends with the bits of the model file. Returns its result."""
     result = json.loads(output.splitlines()[-1])
     model = train.make_model()
-    print(result)
+    print(output)
     atoll.load(model, run / "model/model.safetensors")
     assert result["sum"] == train.checksum(model)
     assert result["loss_ratio"] < 0.2
