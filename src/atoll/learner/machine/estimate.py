@@ -24,6 +24,8 @@ class ProgressEstimate:
         self._reading = Reading()
         """The newest reading, with the step from which this learner counts on."""
         self._newest_slot_at_step = 0
+        self._has_new_basis = False
+        """Whether the estimate has other assumptions than the schedule, which may therefore have to go back."""
         self._followed = 0.0
         """The estimate that the schedule follows. It ignores a fall by less than a round."""
         self.is_at_end = False
@@ -62,6 +64,7 @@ class ProgressEstimate:
             # from faster learners. Only a longer lag shows that its reading is old.
             newest_counted_step = reading.steps + self._config.slot_steps - 1
             self._reading = reading._replace(steps=min(steps, newest_counted_step))
+            self._has_new_basis = True
         self.received = progress
         self.slot_limit = self._config.slot_limit(slot, progress.done, progress.length)
 
@@ -69,7 +72,9 @@ class ProgressEstimate:
         """Update the estimate. `round_steps` is the number of this learner's steps in a round."""
         config = self._config
         can_adopt = not (self.has_private_data or config.locked or config.weighting == "paper")
-        self.may_lose_work = can_adopt and steps - self._newest_slot_at_step >= APART_STEPS
+        may_lose_work = can_adopt and steps - self._newest_slot_at_step >= APART_STEPS
+        self._has_new_basis |= may_lose_work != self.may_lose_work
+        self.may_lose_work = may_lose_work
         estimate = self._extrapolate(steps)
         epochs = self._count_epochs()
         if self.length.epochs:
@@ -78,12 +83,16 @@ class ProgressEstimate:
         self.epochs = max(self.epochs, epochs)
         estimate = min(1.0, round(estimate, DECIMALS))
         self.is_at_end = estimate == 1
-        # Most readings differ a little from the estimate. The schedule then stands still, instead of shaking.
-        is_small_setback = 0 < self._followed - estimate <= round_steps * self._reading.fleet_per_step
         # A learner that waits at the end may be told to go on, and must not do that at the schedule's last rate.
-        is_provisional = self.is_at_end and not config.locked
-        if not (is_small_setback or is_provisional):
+        if not self.is_at_end or config.locked:
+            self._follow(estimate, round_steps)
+
+    def _follow(self, estimate: float, round_steps: float) -> None:
+        """Move the schedule. Most readings differ a little from it, and it then stands still instead of shaking."""
+        is_far_ahead = self._followed - estimate > round_steps * self._reading.fleet_per_step
+        if estimate > self._followed or (is_far_ahead and self._has_new_basis):
             self._followed = estimate
+        self._has_new_basis = False
 
     def _extrapolate(self, steps: int) -> float:
         """Assume that the fleet trains on as at the newest reading, unless the run will drop the others' work."""
