@@ -48,6 +48,11 @@ def test_search__with_outages_and_pauses__keeps_the_budget(seeds: range) -> None
         run_plan(draw(SPENDING_SEEDS[seed]))
 
 
+@pytest.mark.parametrize("seed", [1_799_600_017, 1_799_600_173])
+def test_schedule__goes_back_only_with_a_new_reading(seed: int) -> None:
+    run_plan(draw(seed))
+
+
 def test_a_seed_draws_the_same_again() -> None:
     assert draw(5) == draw(5)
     assert draw(5) != draw(6)

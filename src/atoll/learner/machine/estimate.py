@@ -21,6 +21,7 @@ class ProgressEstimate:
         self._config = config
         self.received = NO_PROGRESS
         """The syncer's newest message."""
+        self._received_reading: Reading | None = None
         self._reading = Reading()
         """The newest reading, with the step from which this learner counts on."""
         self._newest_slot_at_step = 0
@@ -59,7 +60,8 @@ class ProgressEstimate:
         if is_extended or progress.done > self.received.done:
             self._newest_slot_at_step = steps
         reading = progress.reading
-        if reading is not None and reading != self.received.reading:
+        if reading is not None and reading != self._received_reading:
+            self._received_reading = reading
             # A syncer that keeps up with its reports lacks less than a slot of this learner's steps, and has newer ones
             # from faster learners. Only a longer lag shows that its reading is old.
             newest_counted_step = reading.steps + self._config.slot_steps - 1
