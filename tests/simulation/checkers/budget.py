@@ -1,4 +1,4 @@
-"""Progress falls only by R38 or R43, a budget is spent exactly, and a run has one kind of data (R33, R34)."""
+"""A schedule falls only with a new reading, a budget is spent exactly, and a run has one kind of data (R33, R34)."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ class Budget:
         """Check a learner's progress after a step."""
         self._check_translation(learner)
         machine = learner.machine
-        key = learner.session, machine.length, machine.run_progress.reading, machine.may_lose_work
+        key = learner.session, machine.length, machine._estimate._received_reading, machine.may_lose_work
         before = self._seen.get(key, 0.0)
         self._seen[key] = learner.machine.progress
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"
