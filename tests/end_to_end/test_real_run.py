@@ -165,7 +165,7 @@ def test_refusals(start, tmp_path, monkeypatch) -> None:
     tensors = specs_of(model)
     stranger = Setup(address, "", "old", fingerprint(tensors), tensors, protocol=99)
     with pytest.raises(JoinError, match="protocol 99"):
-        connect(stranger, time.monotonic() + 30.0, Timers(), check_single_process, no_other_ranks)
+        connect(stranger, time.monotonic() + 30.0, 30.0, Timers(), check_single_process, no_other_ranks)
     with pytest.raises(JoinError, match="asks for run 'other'"):
         atoll.join(
             model, optimizer, address=address, name="a", timeout_s=30.0, options=atoll.JoinOptions(run_id="other")

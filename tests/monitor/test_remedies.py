@@ -445,6 +445,7 @@ FOLLOWED_BY: dict[Kind, str] = {
     FindingKind.STARVED_FRAGMENT: "test_a_fragment_that_is_rarely_merged__recovers_long_before_its_mean",
     ProblemKind.SKIPPED_STEPS: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
     ProblemKind.SITE_NETWORK: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
+    ProblemKind.INTERVAL: "test_a_syncer_that_lengthens_the_interval__says_so_in_the_headline__until_it_recovers",
     ProblemKind.REPEATS: "test_a_site_with_a_wrong_setup__is_restarted_with_the_right_one",
     ProblemKind.UNUSED_CHECKPOINT: "test_an_unused_checkpoint__begins_a_new_run",
     ProblemKind.OTHER: "test_a_final_checkpoint_that_cannot_be_saved",

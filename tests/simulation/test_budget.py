@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 
 import pytest
@@ -109,7 +110,7 @@ def test_stretched_interval__stays_a_problem__with_its_cause() -> None:
     world = run_of("recipe", steps=800, steps_ms=(20, 20, 20), commit_ns=500 * MS, stretch_max=16)
     world.run()
     [problem] = [each for each in world.records(ProblemsLine)[-1].problems if each.kind is ProblemKind.INTERVAL]
-    assert "the store needs 0.5 s for each write" in problem.cause
+    assert re.search(r"grew to \d+ steps instead of 24, .* the store needs 0\.\d+ s for each write$", problem.cause)
 
 
 @pytest.mark.parametrize(
@@ -125,9 +126,14 @@ def test_peers_that_die_in_an_outage__set_the_schedule_back(unit: str, kind: str
     survivor = world.sessions[0].machine
     world.run_until(lambda: survivor.progress == 1, limit_s=30)
     world.run_until(lambda: survivor.progress < 1, limit_s=60)
-    assert survivor.progress == pytest.approx(trained_share(world), abs=0.04), "a round of their work is lost"
+    pass_time(world, 0.5)
+    progress = survivor.progress
+    steps_before = survivor.ledger.steps
     world.run()
-    assert (trained_share if unit == "epochs" else kept_share)(world) == pytest.approx(1, abs=0.02)
+    rest = (survivor.ledger.steps - steps_before) * 1000 / (STEPS * BATCH)
+    assert 0.1 < rest == pytest.approx(1 - progress, abs=0.02)
+    if unit != "epochs":  # Rows that a dead site has read still count.
+        assert kept_share(world) == pytest.approx(1, abs=0.02)
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.policy.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
-from atoll.storage.tape.records import PhaseLine, QuorumLine, SlotLine, TrafficLine
+from atoll.storage.tape.records import OutcomeLine, PhaseLine, QuorumLine, SlotLine, TrafficLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.slots.hysteresis import Hysteresis
@@ -257,4 +257,7 @@ def test_short_run_across_an_ocean__misses_neither_its_first_slots_nor_its_last(
     link = {"latency_ns": 80 * MS, "up_bytes_per_s": 12e6, "down_bytes_per_s": 9e6}
     learner = LearnerSpec(name="a", step_ns=120 * MS, holds_version_0=True, **link)
     world = ran(learner, steps=239, fragments=6, interval=6, stretch_max=64, fragment_values=4_000_000)
-    assert all(line.merged for line in world.records(SlotLine) if not line.exact)
+    last_slot = world.syncer.core.slots.last
+    empty_slots = [line.slot for line in world.records(SlotLine) if not line.merged]
+    assert empty_slots == [last_slot], "the learner keeps the work of its last step for the final round"
+    assert not world.records(OutcomeLine)

@@ -124,11 +124,12 @@ def test_budget__ends_in_time__if_only_a_learner_with_late_uploads_is_online() -
     assert BUDGET <= merged_tokens(world) < 1.04 * BUDGET
 
 
-def test_budget__an_offline_learner_counts_only_its_own_tokens() -> None:
+def test_budget__an_offline_learner_counts_the_tokens_of_the_whole_fleet() -> None:
     world = world_of(*equal(4), tokens=4 * BUDGET)
     world.at(6 * S, lambda: world.syncer.die(60 * S))
     world.run_until(lambda: world.clock.now_ns > 30 * S, limit_s=60)
-    assert world.sessions[0].machine.progress == pytest.approx(0.2, abs=0.02)
+    trained = sum(each.machine.ledger.tokens for each in world.sessions)
+    assert world.sessions[0].machine.progress == pytest.approx(trained / (4 * BUDGET), abs=0.02)
 
 
 @pytest.mark.parametrize("joins_at_s", [0, 3])

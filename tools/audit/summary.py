@@ -7,7 +7,7 @@ from typing import Any
 
 from tools.audit.run import Run, Session, session_of
 
-WAIT_CAUSES = ("parameters", "start", "lock", "finish")
+WAIT_CAUSES = ("parameters", "start", "lock", "budget", "finish")
 LOSS_TOKENS_SHARE = 0.1
 """The training loss is the mean over this last share of the tokens."""
 
