@@ -131,7 +131,9 @@ def test_peers_that_die_in_an_outage__set_the_schedule_back(unit: str, kind: str
     steps_before = survivor.ledger.steps
     world.run()
     rest = (survivor.ledger.steps - steps_before) * 1000 / (STEPS * BATCH)
-    assert 0.1 < rest == pytest.approx(1 - progress, abs=0.02)
+    # A failing store may hold back the merges of a round of the dead sites' work, which count once they are stored.
+    held_back = 2 * world.config.interval * 1000 / (STEPS * BATCH) if kind == "store" else 0
+    assert 0.1 < 1 - progress - held_back - 0.02 <= rest <= 1 - progress + 0.02
     if unit != "epochs":  # Rows that a dead site has read still count.
         assert kept_share(world) == pytest.approx(1, abs=0.02)
 
