@@ -7,7 +7,7 @@ from typing import Any
 
 from tools.audit.run import Run, Session, session_of
 
-WAIT_CAUSES = ("parameters", "start", "lock", "budget", "finish")
+WAIT_CAUSES = ("parameters", "start", "lock", "finish")
 LOSS_TOKENS_SHARE = 0.1
 """The training loss is the mean over this last share of the tokens."""
 
@@ -20,6 +20,7 @@ def recount(run: Run) -> dict[str, Any]:
     counts = _token_counts(run)
     closed_slots = [line["slot"] for line in run.of_kind("closedline") if line["slot"] <= run.final_round["slot"]]
     waits = [wait for end in ends for wait in end["blocked_ns"]]
+    causes = {*WAIT_CAUSES, *(name for name, _ in waits)} - {"capture", "apply"}
     returned = [outcome for line in run.of_kind("recoveredline") for outcome in line["returned"]]
     outcomes = [line["outcome"] for line in run.of_kind("outcomeline") + returned]
     return {
@@ -35,7 +36,7 @@ def recount(run: Run) -> dict[str, Any]:
         "yield": sum(counts["merged"]) / sum(counts["computed"]),
         "wall_s": (run.lines[-1]["now_ns"] - run.lines[0]["now_ns"]) / 1e9,
         "tokens_per_s": counts["computed"][0] / training_s,
-        "blocked_s": {cause: sum(ns for name, ns in waits if name == cause) / 1e9 for cause in WAIT_CAUSES},
+        "blocked_s": {cause: sum(ns for name, ns in waits if name == cause) / 1e9 for cause in causes},
         "contributions": {"missed": outcomes.count("missed"), "refused": outcomes.count("refused")},
         "step_max_s": max(end["step_ns_max"] for end in ends) / 1e9,
         "train_loss": _train_loss(run),

@@ -16,7 +16,7 @@ from atoll.storage.tape.records import SessionEndLine
 
 SUMMARY_SCHEMA = 1
 SECOND_NS = 1e9
-WAIT_CAUSES = ("parameters", "start", "lock", "budget", "finish")
+WAIT_CAUSES = ("parameters", "start", "lock", "finish")
 """Causes of a learner's waits that the summary lists even if they took no time."""
 COPY_CAUSES = ("capture", "apply")
 """Learners report these local copies among their waits. The summary lists them separately."""
