@@ -63,4 +63,4 @@ def test_a_schedule__can_follow_the_progress(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(MERGE_RULES, "orthogonalize", falling)
     world = World(seed=0, learners=[LearnerSpec(name="a")], steps=96, interval=24, fragments=1)
     world.run()
-    assert [line.lr for line in world.records(SlotLine)][:4] == pytest.approx([0.875, 0.75, 0.625, 0.5])
+    assert [line.lr for line in world.records(SlotLine) if line.merged][:4] == pytest.approx([0.875, 0.75, 0.625, 0.5])

@@ -143,7 +143,10 @@ def test_one_slow_step__a_slot_that_was_missed_by_a_moment_costs_no_round(
     slow = Fault(kind="straggle", learner="l0", at_ns=slow_at_ms * MS, for_ns=300 * MS, factor=2.0)
     settings = {"steps": 120, "fragments": 8, "interval": 24, "learners": 1}  # they start out of phase
     world = run_plan(Plan(seed=slow_at_ms, settings=settings, learners=tuple(learners), faults=(slow,)))
-    assert outcomes(world, "l0", ReasonCode.SLOT_CLOSED) == 1, "the step was slow at another time than when it matters"
+    # The work for the last regular slot goes into the final round.
+    lines = [line for line in world.records(OutcomeLine) if line.id.session.name == "l0" and line.slot < world.slots]
+    late = [line for line in lines if line.reason.code is ReasonCode.SLOT_CLOSED]
+    assert len(late) == 1, "the step was slow at another time than when it matters"
     merged = [0, *merged_slots(world, "l0"), world.slots + 1]
     assert max(b - a for a, b in pairwise(merged)) <= 2
 

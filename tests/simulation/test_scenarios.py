@@ -37,7 +37,8 @@ NEED = FRAGMENT_BYTES / 0.3
 def test_equal_learners__everyone_is_in_every_slot(apply: str) -> None:
     world = World(seed=1, learners=equal(4), apply=apply)
     world.run()
-    assert all(len(slot.merged) == 4 for slot in regular(world))
+    # Learners keep the work for the last regular slot, and upload it in the final round.
+    assert all(len(slot.merged) == 4 for slot in world.records(SlotLine) if slot.slot != world.slots)
     assert len(regular(world)) == world.slots
     assert yield_of(world) > (0.999 if apply == "rebase" else 0.93)
 
@@ -327,7 +328,8 @@ def test_pause__the_run_continues_after_it_with_the_same_learners_and_nothing_is
     world.run()
     assert len(world.records(ResumedLine)) == 1
     assert len(regular(world)) == world.slots
-    assert all(slot.merged for slot in regular(world)), "no slot was cut off"
+    last_slot = world.syncer.core.slots.last
+    assert all(slot.merged for slot in world.records(SlotLine) if slot.slot != last_slot), "no slot was cut off"
     assert yield_of(world) == 1.0
 
 
@@ -372,7 +374,7 @@ def test_quorum_counts_ready__participation_is_reported_apart() -> None:
     world.at(5 * S, lambda: world.hang("l3", 100 * S))
     world.run()
     hung_ns = 5 * S + world.config.liveness_timeout_ns + 3 * S
-    late = [c for c in world.records(ClosedLine) if c.now_ns > hung_ns and c.slot <= world.slots]
+    late = [c for c in world.records(ClosedLine) if c.now_ns > hung_ns and c.slot < world.slots]
     assert late
     assert all((c.ready, c.live, len(c.participants)) == (3, 4, 3) for c in late)
 
