@@ -1,6 +1,6 @@
 """Publishes the run's lasting problems on the tape, on the console and at every site."""
 
-from atoll.protocol.problems import PROBLEMS_MAX, Problem, Problems
+from atoll.protocol.problems import PROBLEMS_MAX, Problem, ProblemKind, Problems
 from atoll.protocol.validation import tidy
 from atoll.storage.tape.records import ProblemsLine
 from atoll.syncer.machine.context import Context
@@ -21,7 +21,8 @@ class ProblemPublisher:
         if current == self._published:
             return
         for key, problem in current.items():
-            if key not in self._published and not problem.is_past:
+            is_shown_anyway = problem.kind is ProblemKind.INTERVAL and problem.is_past  # as a change of the traffic
+            if key not in self._published and not is_shown_anyway:
                 self._ctx.notice(str(problem))
         self._published = dict(current)
         message = self._message()

@@ -24,6 +24,7 @@ from atoll.syncer.machine.slots.slot import Slot
 MERGE_SPARE = 1.5
 """Factor by which a round must outlast its merges, so that they do not queue up."""
 NEGLIGIBLE_SHARE = 0.1
+"""Share of the syncer's time below which its store, or its merges, are not named as a cause."""
 WORK_NS_MIN = 0.25
 """Least time per unit of estimated work that is assumed for very wide bands. A merge may skip most of its bands, as in
 a fine-tuning. Its time would then suggest widths that take minutes once the bands are no longer skipped."""
