@@ -93,6 +93,7 @@ from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import JoinHashes, Shards, only_hash
 from atoll.syncer.machine.recovery.restore import Recovery
 from atoll.syncer.machine.slots.engine import SlotEngine
+from atoll.syncer.machine.slots.last_work import LastWork
 from atoll.syncer.machine.weights.screening import Screening
 from atoll.tensors.layout import Layout
 
@@ -139,7 +140,10 @@ class Syncer:
         self.slots = SlotEngine(ctx, roster, self.fragments, self._outcomes, self.shards, self._screening)
         self._checkpoints = Checkpoints(ctx, roster, self.slots, self.shards)
         self.finish = Finish(ctx, roster, self.fragments, self._outcomes, self.slots, self._checkpoints)
-        self._early_end = EarlyEnd(ctx, roster, self.slots, self.finish, self.fragments, self._checkpoints)
+        self._last_work = LastWork(ctx.config, roster, self.slots)
+        self._early_end = EarlyEnd(
+            ctx, roster, self.slots, self._last_work, self.finish, self.fragments, self._checkpoints
+        )
         self._recipes = Recipes(ctx, roster, self.fragments, self.slots, self.finish)
         self._handshake = Handshake(ctx, roster, fleet, self.finish, self._recipes, learners_max)
         self._incoming = IncomingContributions(
@@ -283,7 +287,7 @@ class Syncer:
             if self.slots.try_quorum():
                 changed = True
             else:
-                changed |= self.slots.merge_handed_over()
+                changed |= self._last_work.merge_handed_over()
         for slot in sorted(self.slots.live.values(), key=lambda slot: slot.number):
             changed |= self.slots.collecting.try_finish(slot)
             changed |= self.slots.merging.try_merge(slot)

@@ -10,6 +10,7 @@ from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
+from atoll.syncer.machine.slots.last_work import LastWork
 
 PAUSE_MAX_NS = 5_000_000_000
 """Longest wait for uploads in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
@@ -27,6 +28,7 @@ class EarlyEnd:
         ctx: Context,
         roster: Roster,
         slots: SlotEngine,
+        last_work: LastWork,
         finish: Finish,
         fragments: CommittedFragments,
         checkpoints: Checkpoints,
@@ -36,6 +38,7 @@ class EarlyEnd:
         self._ctx = ctx
         self._roster = roster
         self._slots = slots
+        self._last_work = last_work
         self._finish = finish
         self._pause_by_ns: int | None = None
         self._end_at_ns: int | None = None
@@ -82,7 +85,7 @@ class EarlyEnd:
         if self._pause_by_ns is None:
             return self._end_without_learners()
         merging = self._slots.merging
-        if self._finish.phase is Phase.RUNNING and not merging.frozen and self._slots.merge_departed():
+        if self._finish.phase is Phase.RUNNING and not merging.frozen and self._last_work.merge_departed():
             self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
             return True
         is_overdue = self._ctx.now_ns >= self._pause_by_ns
@@ -104,7 +107,7 @@ class EarlyEnd:
             return True
         is_waiting = self._awaits_recovery or self._expects_uploads()
         if is_waiting and self._ctx.now_ns < until_ns:
-            return self._slots.is_flushing and self._slots.merge_flushed()
+            return self._slots.is_flushing and self._last_work.merge_flushed()
         self.pause(holds_sites=True)
         return True
 
@@ -116,7 +119,7 @@ class EarlyEnd:
         is_uploading = any(member.reachable for member in self._roster.uploaders())
         if not self.has_restarted_sites:
             can_merge = self._finish.phase is Phase.RUNNING and not self._fragments.lost
-            return can_merge and (is_uploading or self._slots.has_work_to_flush())
+            return can_merge and (is_uploading or self._last_work.has_work_to_flush())
         return is_uploading or any(member.training for member in self._roster)
 
     def _mark_waiting_learners(self) -> None:

@@ -10,18 +10,18 @@ slot 1, one *round* later, and has a quorum of two once two learners have traine
 Later slots proceed while earlier ones wait for their bytes (collecting.py) or are merged (merging.py).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from atoll.common.state_machine import YOUNG
 from atoll.method.outer_step import OuterRates
 from atoll.plan.changes import apply_changes
 from atoll.protocol.config import with_changes
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
-from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
-from atoll.storage.tape.states import MemberState, Phase
+from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.contributions import Contribution, ContributionState
+from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.model.fragments import CommittedFragments
@@ -37,31 +37,11 @@ from atoll.syncer.machine.weights.screening import Screening
 
 MERGE_STATES = (SlotState.WAITING, SlotState.MERGING, SlotState.COMMITTING)
 SAME_LEARNER_ROUNDS = 2
-WITHOUT_QUORUM_ROUNDS = 8
-"""Number of rounds that may close without a quorum. Without a limit, one contribution could use up all slots."""
 
 
 def _has_announced(member: Member, number: int) -> bool:
     """Return whether a learner has an open contribution to slot `number` or a later slot."""
     return any(contribution.announce.slot >= number for contribution in member.open.values())
-
-
-def _has_flushed(member: Member, number: int, fragment: int) -> bool:
-    """Return whether a learner has stopped, and has nothing more to upload for slot `number` of this fragment."""
-    if not member.position.has_stopped or member.pace.catching_up:  # After an outage, its steps must count first.
-        return False
-    contribution = member.open.get(fragment)
-    if contribution is None:
-        return not member.account.unsettled(fragment)
-    return contribution.announce.slot > number or (contribution.announce.slot == number and contribution.complete)
-
-
-def _waits_for_memory_of(number: int, members: Iterable[Member]) -> bool:
-    """Return whether all uploads to slot `number` are complete, while later ones are held."""
-    offered = (contribution for member in members for contribution in member.open.values())
-    incomplete = [contribution for contribution in offered if not contribution.complete]
-    is_slot_complete = all(contribution.announce.slot != number for contribution in incomplete)
-    return is_slot_complete and any(contribution.state is ContributionState.HELD for contribution in incomplete)
 
 
 class _SoleContributorWatch:
@@ -111,7 +91,7 @@ class SlotEngine:
         self._fragments = fragments
         self.reached = 0
         """The newest slot that reached its quorum."""
-        self._trained_slot = 0
+        self.trained_slot = 0
         """The newest slot that learners trained for. Later ones only merge the work of learners that have left."""
         self.closed = 0
         """The newest slot that has closed."""
@@ -149,7 +129,7 @@ class SlotEngine:
         self.last = self._slot_limit(run_state.reached, run_state.progress) if run_state.last < 0 else run_state.last
         self.reached = min(run_state.reached, self.last)
         self.closed = self.reached
-        self._trained_slot = self.reached
+        self.trained_slot = self.reached
         self.progress.done = run_state.progress
         self._closed_progress = run_state.progress
         self.progress.steps = run_state.steps
@@ -243,86 +223,23 @@ class SlotEngine:
         ready = self._roster.ready()
         if self.pausing or number > self.last or not ready or ready is self._without_quorum:
             return False
-        if self._is_backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
+        if self.is_backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
             return False
         needed = self._timing.quorum_size()
         if self._count_votes(number) < needed and not self.progress.is_complete(self._timing.step_ns):
             self._without_quorum = None if self._config.locked else ready
             return False
         self._open_grace(number, needed)
-        self._trained_slot = number
+        self.trained_slot = number
         return True
 
-    def merge_departed(self) -> bool:
-        """Open and close the next slot if a learner that has left contributed to it, or to a later one.
-
-        Called during a pause, because that work would otherwise be lost. Returns whether a slot closed.
-        """
-        left = [member for member in self._roster.with_settling() if member.state is MemberState.ENDED]
-        return self._close_next_for(contribution for member in left for contribution in member.open.values())
-
-    def merge_handed_over(self) -> bool:
-        """If nobody trains, open and close the next slot for the last work of learners that have exited.
-
-        While an agent is still uploading, a slot closes only if that agent needs its outcome or its memory to go on.
-        Closing more would make its remaining uploads late. Returns whether a slot closed.
-        """
-        if self._config.locked or self._roster.ready():
-            return False
-        return self._close_next_for(self._due_handovers())
-
-    def _due_handovers(self) -> list[Contribution]:
-        left = [member for member in self._roster.with_settling() if member.end.reason.code in HANDOVERS]
-        is_uploading = any(member.reachable for member in left)
-        needs_memory = _waits_for_memory_of(self.reached + 1, left)
-        contributions = []
-        for member in left:
-            for contribution in member.open.values():
-                # An agent with later steps to upload for this fragment must first receive this outcome.
-                blocks_upload = member.uploading and contribution.announce.own_step < member.account.received.steps
-                if blocks_upload or needs_memory or not is_uploading:
-                    contributions.append(contribution)
-        return contributions
-
-    def has_work_to_flush(self) -> bool:
-        """Return whether a ready learner still trains or has unmerged work, and a slot is left for that."""
-        slot_max = min(self.last, self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments)
-        has_work = any(member.unmerged_tokens or not member.position.has_stopped for member in self._roster.ready())
-        return has_work and self.reached < slot_max
-
-    def merge_flushed(self) -> bool:
-        """Open and close the next slot once all ready learners have stopped and offered their work for it (R50).
-
-        Returns whether a slot closed.
-        """
+    def close_without_quorum(self) -> None:
+        """Open and close the next slot, which contains no steps (last_work.py)."""
         number = self.reached + 1
-        fragment = self._config.fragment_of(number)
-        ready = self._roster.ready()
-        if self._is_backed_up(fragment) or not all(_has_flushed(member, number, fragment) for member in ready):
-            return False
-        offered = [contribution for member in ready for contribution in member.open.values()]
-        return self._close_next_for([*offered, *self._due_handovers()])
-
-    def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
-        """Close the next slot without a quorum, to get these contributions merged. Return whether it closed.
-
-        The slot closes only if a complete contribution waits for it, or for a later slot.
-        """
-        number = self.reached + 1
-        slot_max = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
-        wanted_slots = [
-            contribution.announce.slot
-            for contribution in contributions
-            if contribution.complete and contribution.announce.slot <= slot_max
-        ]
-        is_wanted = any(wanted >= number for wanted in wanted_slots)
-        if not is_wanted or number > self.last or self._is_backed_up(self._config.fragment_of(number)):
-            return False
         self._open_grace(number, needed=0)
         self._close(self.live[number], ReasonCode.PAUSING)
-        return True
 
-    def _is_backed_up(self, fragment: int) -> bool:
+    def is_backed_up(self, fragment: int) -> bool:
         """Return whether this fragment is lost or still being merged, because merges are slow or the store fails.
 
         Its next slot then waits, which limits the number of slots in progress.
