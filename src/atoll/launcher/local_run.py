@@ -332,7 +332,7 @@ class LocalRun:
     def _wait_for_scripts_after_run(self) -> None:
         """Let scripts evaluate and save for as long as they need, and record those that have failed."""
         self._wait_until_signal([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
-        latecomers = self._kill_latecomers()
+        latecomers = self._supervisor.end_latecomers()
         finishing = [script.child for script in self.scripts if script not in latecomers] + self.helpers
         running_names = [child.name for child in finishing if child.is_running]
         if running_names:
@@ -351,17 +351,6 @@ class LocalRun:
                 self.failures[child.name] = f"{child.name} was interrupted; see {child.log}"
             elif child.exit_status != EXIT_OVER and child not in killed_during_run:
                 self.failures[child.name] = child.failure_text(child.how_it_ended())
-
-    def _kill_latecomers(self) -> list[Script]:
-        """Kill the scripts that are still trying to join a run that is over, and return them."""
-        running = [script for script in self.scripts if script.child.is_running]
-        latecomers = [script for script in running if not script.record.has_trained and not script.record.is_run_over]
-        for script in latecomers:
-            self.show(f"the run ended before {script.child.name} could join, so it saves no model")
-            if script.last_crash is not None:
-                self.failures[script.child.name] = script.child.failure_text(script.last_crash)
-        _kill_and_wait([script.child for script in latecomers])
-        return latecomers
 
     def _pause(self, exit_status: int) -> int:
         """End the processes in order: learners upload their last work, then the syncer writes the model."""

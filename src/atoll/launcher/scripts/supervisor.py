@@ -123,26 +123,28 @@ class ScriptSupervisor:
                 script.was_warned_unjoined = True
                 self._show(f"{script.child.name} {warning}")
 
+    def end_latecomers(self) -> list[Script]:
+        """Kill the scripts that are still trying to join a run that is over, and return them."""
+        latecomers = list(filter(_has_yet_to_join, self._scripts))
+        for script in latecomers:
+            self._show(f"the run ended before {script.child.name} could join, so it saves no model")
+            script.child.kill()
+            self._give_up_after_run(script)
+        until_s = time.monotonic() + keeper.REST_S
+        for script in latecomers:
+            script.child.wait(until_s)
+        return latecomers
+
     def _poll_script(self, script: Script) -> None:
         child = script.child
-        if child.is_running and self._is_too_late(script):
-            self._end_latecomer(script)
+        if self.is_run_over and _has_yet_to_join(script):  # Its syncer would be gone before it asks.
+            self.end_latecomers()
         elif child.is_running:
             self._follow_training(script)
         elif child.restart_at_s is None:
             self._handle_exit(script)
         else:
             self._poll_restart(script)
-
-    def _is_too_late(self, script: Script) -> bool:
-        """Return whether the run has ended while a script was starting. Its syncer would be gone before it asks."""
-        return self.is_run_over and not script.record.has_trained and not script.record.is_run_over
-
-    def _end_latecomer(self, script: Script) -> None:
-        self._show(f"the run ended before {script.child.name} could join, so it saves no model")
-        script.child.kill()
-        script.child.wait(time.monotonic() + keeper.REST_S)
-        self._give_up_after_run(script)
 
     def _give_up_after_run(self, script: Script) -> None:
         script.is_done = True
@@ -221,6 +223,10 @@ class ScriptSupervisor:
             syncer.confirm_stop(SessionId(*ended.session))
         except AtollError as error:
             self._show(f"the early stop of {script.child.name} cannot be reported ({error}); use `atoll stop RUN`")
+
+
+def _has_yet_to_join(script: Script) -> bool:
+    return script.child.is_running and not script.record.has_trained and not script.record.is_run_over
 
 
 def _describe_restart(script: Script, ending: Ending, delay_s: float) -> str:
