@@ -22,6 +22,7 @@ from atoll.protocol.ticket import JOIN, TICKET_FILE, is_over
 from atoll.storage.directory.site_tickets import (
     SiteTicket,
     TicketState,
+    issued_digests,
     owner_ticket,
     read_site_file,
     revoke_site_ticket,
@@ -150,7 +151,7 @@ def revoke(options: Revoke) -> int:
         raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")
     revoke_site_ticket(run, ticket)
     print(f"the ticket of site {site} is revoked")
-    if not ticket.digest:
+    if not ticket.digest and not issued_digests(run, site):
         warn(f"its file was damaged, so a restored copy would be valid; to rule that out, revoke {OWNER} with --key")
     return 0
 

@@ -23,10 +23,13 @@ from atoll.storage.directory.site_tickets import (
     TicketState,
     digest_of,
     list_sites,
+    mark_issued,
     mark_revoked,
+    owner_ticket,
     read_site_file,
     read_site_tickets,
     revoke_site_ticket,
+    revoke_tokens,
     site_file,
     write_site_ticket,
 )
@@ -60,30 +63,31 @@ def tickets_of(run: Location) -> dict[str, SiteTicket]:
 
 def issue_ticket(run: Location, site: str, *, read_only: bool, expires_s: float) -> Ticket:
     """Store the digest of a new ticket for a site, and return the ticket."""
-    owner_ticket = present_ticket(run)
+    run_ticket = present_ticket(run)
     tickets = tickets_of(run)
     if len(tickets.keys() - {site}) >= SITES_MAX:
         raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
     replaced = tickets.get(site)
-    if replaced is not None and replaced.digest:  # Otherwise a late write could bring it back.
-        mark_revoked(run, replaced.digest)
+    if replaced is not None:  # Otherwise a late write could bring it back.
+        revoke_tokens(run, replaced)
     salt = secrets.token_hex(16)
-    token = _token_of(site, salt, owner_ticket)
+    token = _token_of(site, salt, run_ticket)
     stored = SiteTicket(site, digest_of(token), read_only, expires_s, TicketState.VALID, time.time(), salt)
+    mark_issued(run, site, stored.digest)
     write_site_ticket(run, stored)
-    return replace(owner_ticket, token=token)
+    return replace(run_ticket, token=token)
 
 
 def extend_ticket(run: Location, stored: SiteTicket) -> Ticket | None:
     """Store a site's ticket with its new expiry. Return it, unless the owner's was replaced since it was issued."""
-    owner_ticket = present_ticket(run)
+    run_ticket = present_ticket(run)
     write_site_ticket(run, stored)
-    token = _token_of(stored.site, stored.salt, owner_ticket)
-    return replace(owner_ticket, token=token) if digest_of(token) == stored.digest else None
+    token = _token_of(stored.site, stored.salt, run_ticket)
+    return replace(run_ticket, token=token) if digest_of(token) == stored.digest else None
 
 
-def _token_of(site: str, salt: str, owner_ticket: Ticket) -> str:
-    secret = hmac.digest(owner_ticket.token.encode(), f"{site}/{salt}".encode(), "sha256")
+def _token_of(site: str, salt: str, run_ticket: Ticket) -> str:
+    secret = hmac.digest(run_ticket.token.encode(), f"{site}/{salt}".encode(), "sha256")
     return site_token(site, secret[:SECRET_BYTES].hex())
 
 
@@ -118,24 +122,24 @@ def _remove_local_ticket(run: Location, name: str) -> None:
 
 def replace_owner_ticket(run: Location, *, key: bool) -> None:
     """Give the owner a new token. With `key`, also replace the certificate, and revoke all tickets that trust it."""
-    owner_ticket = present_ticket(run)
-    if owner_ticket.certificate and not key:  # The run's shards keep their token, which follows from the key.
-        mark_revoked(run, digest_of(owner_ticket.token))
-        publish_ticket(run, owner_ticket)
+    run_ticket = present_ticket(run)
+    if run_ticket.certificate and not key:  # The run's shards keep their token, which follows from the key.
+        revoke_tokens(run, owner_ticket(digest_of(run_ticket.token)))
+        publish_ticket(run, run_ticket)
         return
-    secret = "key" if owner_ticket.certificate else "token"
+    secret = "key" if run_ticket.certificate else "token"
     if LAUNCHER in living_pids(run):
         raise RunError(f"this run's `atoll run` uses its {secret}; first end it with Ctrl-C")
     last_term = None if is_written(run / TAPE_FOLDER) else ended_term(run)
     if last_term is None:
         raise RunError(f"the run's syncer and shards use its {secret}; first pause the run: atoll pause {run}")
-    with RunDir(run, owner_ticket.run_id).holding_term(last_term):  # Waiting syncers then load the new ticket.
-        mark_revoked(run, digest_of(owner_ticket.token))
+    with RunDir(run, run_ticket.run_id).holding_term(last_term):  # Waiting syncers then load the new ticket.
+        revoke_tokens(run, owner_ticket(digest_of(run_ticket.token)))
         if key:
             for ticket in read_site_tickets(run, time.time()):
                 revoke_site_ticket(run, ticket)
         tls = Tls()
-        if owner_ticket.certificate:
-            revoke_key(run, owner_ticket)
+        if run_ticket.certificate:
+            revoke_key(run, run_ticket)
             tls = new_certificate()
-        write_ticket(run, owner_ticket.run_id, owner_ticket.address, Credentials(new_token(), tls))
+        write_ticket(run, run_ticket.run_id, run_ticket.address, Credentials(new_token(), tls))

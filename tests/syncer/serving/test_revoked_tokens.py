@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import random
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import combinations
@@ -103,6 +104,9 @@ class Gate:
     def poll(self) -> None:
         self._watch.load()
 
+    def admits(self, token: str) -> bool:
+        return self.answer(token) is ADMITTED
+
     def answer(self, token: str, method: str = "Session") -> grpc.StatusCode:
         """Return the status of a call with this token."""
         context = Mock(abort=AsyncMock())
@@ -160,6 +164,71 @@ def test_a_revocation__survives_every_late_write(store: Location, what: str) -> 
         assert start_syncer(store).answer(ticket_in(store).token) is ADMITTED
         assert (credentials_of(store).tls == old.tls) == (what != "owner --key")
         assert (tickets_of(store)["berlin"].state == TicketState.REVOKED) == (berlin in revoked)
+
+
+class RandomOwner:
+    """Uses `atoll ticket` at random, while files get damaged, earlier writes arrive, and the syncer restarts."""
+
+    def __init__(self, run: Location, seed: int) -> None:
+        self._run = run
+        self._random = random.Random(seed)
+        self._writes: dict[tuple[Location, bytes], None] = {}
+        self._issued: dict[str, set[str]] = {OWNER: set(), "berlin": set()}
+        self.revoked: set[str] = set()
+        self.restart_syncer()
+        self.add_site()
+
+    def act(self) -> str:
+        for path in (self._run / TICKET_FILE, self._run / KEY_FILE, self._run / "sites/berlin.json"):
+            self._writes[path, path.read_bytes()] = None
+        commands = self.add_site, self.revoke_site, self.revoke_owner, self.revoke_key, self.restart_syncer
+        action = self._random.choice([*commands, self.damage_file, *[self.write_late] * 4])
+        action()
+        self.gate.poll()
+        return action.__name__
+
+    def add_site(self) -> None:
+        self._issued["berlin"].add(issue_ticket(self._run, "berlin", read_only=False, expires_s=0.0).token)
+
+    def revoke_site(self) -> None:
+        self._revoke("berlin")
+
+    def revoke_owner(self) -> None:
+        self._revoke(OWNER)
+        self._issued[OWNER].add(ticket_in(self._run).token)
+
+    def revoke_key(self) -> None:
+        self._revoke(OWNER, "--key")
+        self.revoked |= self._issued["berlin"]
+        self._issued[OWNER].add(ticket_in(self._run).token)
+        self.restart_syncer()
+
+    def restart_syncer(self) -> None:
+        self.gate = start_syncer(self._run)
+        self._issued[OWNER].add(ticket_in(self._run).token)
+        assert self.gate.answer(ticket_in(self._run).token) is ADMITTED
+
+    def damage_file(self) -> None:
+        write_atomic(self._run / "sites/berlin.json", b"damaged")
+
+    def write_late(self) -> None:
+        write_atomic(*self._random.choice(list(self._writes)))
+
+    def _revoke(self, site: str, *options: str) -> None:
+        assert main(["ticket", "revoke", str(self._run), site, *options]) == 0
+        self.revoked |= self._issued[site]
+
+
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=pytest.mark.slow)], ids=["one", "many"])
+def test_in_any_history__a_revocation_ends_all_earlier_tickets_of_its_site(store: Location, seeds: range) -> None:
+    for seed in seeds:
+        run = store / str(seed)
+        open_rundir(run, "first")
+        owner = RandomOwner(run, seed)
+        history = []
+        for _ in range(30):
+            history.append(owner.act())
+            assert not any(map(owner.gate.admits, owner.revoked)), f"seed {seed}: {history}"
 
 
 def test_the_owners_new_token__outlasts_a_late_write__and_is_the_next_to_be_revoked(store: Location) -> None:

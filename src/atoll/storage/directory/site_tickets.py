@@ -3,7 +3,8 @@
 A file holds the digest of the token, and is not enough to join. The syncer reads the files every second.
 
 A revocation is a file of its own, `<digest>.revoked`, which is never changed or removed. So no write can undo it, not
-even one that began earlier and arrives later (R35).
+even one that began earlier and arrives later (R35). Such a write can hide a site's present ticket, so each ticket also
+leaves a file `<site>.issued/<digest>`, and revoking a site covers all of those.
 """
 
 import hashlib
@@ -19,7 +20,7 @@ import msgspec
 from msgspec import Meta
 
 from atoll.common.files.atomic_files import sync_directory, write_atomic
-from atoll.common.files.bucket import Location, has_file, make_folder
+from atoll.common.files.bucket import Location, has_file, has_folder, make_folder
 from atoll.common.files.store_errors import read_start
 from atoll.common.limits import SITE_PATTERN, Word
 from atoll.protocol.sites import OWNER
@@ -30,6 +31,8 @@ SITES_MAX = 4096
 FILE_BYTES_MAX = 4096
 EXPIRES_MAX_S = 2**35
 REVOKED_SUFFIX = ".revoked"
+ISSUED_SUFFIX = ".issued"
+DIGEST_PATTERN = "[0-9a-f]{64}"
 
 
 class TicketState(StrEnum):
@@ -97,10 +100,37 @@ def is_revoked(run_dir: Location, digest: str) -> bool:
     return has_file(run_dir / SITES_FOLDER / f"{digest}{REVOKED_SUFFIX}")
 
 
-def revoke_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
-    """Revoke a site's ticket for good."""
+def mark_issued(run_dir: Location, site: str, digest: str) -> None:
+    """Record for good that a site gets the token with this digest."""
+    folder = _issued_folder(run_dir, site)
+    make_folder(folder, parents=True)
+    write_atomic(folder / digest, b"")
+    sync_directory(run_dir / SITES_FOLDER)
+
+
+def issued_digests(run_dir: Location, site: str) -> list[str]:
+    """Return the digests of all tokens that a site has got. Atoll 0.12 recorded none. Raises OSError."""
+    folder = _issued_folder(run_dir, site)
+    names = [path.name for path in folder.iterdir()] if has_folder(folder) else []
+    return [name for name in names if re.fullmatch(DIGEST_PATTERN, name)]
+
+
+def _issued_folder(run_dir: Location, site: str) -> Location:
+    return run_dir / SITES_FOLDER / f"{site}{ISSUED_SUFFIX}"
+
+
+def revoke_tokens(run_dir: Location, ticket: SiteTicket) -> None:
+    """Revoke this ticket's token for good, and all others that its site has got."""
     if ticket.digest:  # A damaged file has none.
         mark_revoked(run_dir, ticket.digest)
+    for digest in issued_digests(run_dir, ticket.site):
+        if not is_revoked(run_dir, digest):
+            mark_revoked(run_dir, digest)
+
+
+def revoke_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
+    """Revoke a site's tickets for good."""
+    revoke_tokens(run_dir, ticket)
     # A syncer of Atoll 0.12 may still be running, and reads only the site's own file.
     write_site_ticket(run_dir, replace(ticket, state=TicketState.REVOKED))
 

@@ -31,10 +31,11 @@ from atoll.common.files.bucket import Location, has_file, local_folder
 from atoll.common.files.store_errors import read_start
 from atoll.errors import ConfigError, JoinError, RunError
 from atoll.protocol.channel import addresses_in, format_address, load_token, parse_address, parse_url
+from atoll.protocol.sites import OWNER
 from atoll.protocol.ticket import OVER, TICKET_FILE, Ticket, is_over, stored_ticket
 from atoll.protocol.tls import BYTES_MAX, CREDENTIALS, NAME, Tls, load_tls
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, create_local_folder, read_whole
-from atoll.storage.directory.site_tickets import digest_of, is_revoked, mark_revoked
+from atoll.storage.directory.site_tickets import digest_of, is_revoked, mark_issued, mark_revoked
 
 TOKEN_BYTES = 18
 VALID_DAYS = 3650
@@ -206,6 +207,7 @@ def publish_ticket(run_dir: Location, ticket: Ticket) -> Ticket:
     """Store the owner's ticket, and return it. A token that is revoked, even during the write, is replaced."""
     while True:
         ticket = replace(ticket, token=_unrevoked_token(run_dir, ticket.token))
+        mark_issued(run_dir, OWNER, digest_of(ticket.token))
         store_ticket(run_dir, str(ticket))
         if not is_revoked(run_dir, digest_of(ticket.token)):
             return ticket

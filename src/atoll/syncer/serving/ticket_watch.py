@@ -60,7 +60,7 @@ def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
     return now_s < ticket.expires_s <= now_s + warning_s
 
 
-class _Reading(NamedTuple):
+class _Poll(NamedTuple):
     """The tickets after one look at the store."""
 
     tickets: dict[str, SiteTicket]
@@ -93,10 +93,10 @@ class TicketWatch:
 
     def load(self) -> None:
         """Read the tickets before the first call arrives. Raises OSError."""
-        reading = self._read_all(self._tickets or self._first_tickets)
-        for error in reading.errors.values():
+        poll = self._read_all(self._tickets or self._first_tickets)
+        for error in poll.errors.values():
             raise error
-        self._apply(reading.tickets)
+        self._apply(poll.tickets)
 
     async def follow(self, reserve: DescriptorReserve, show: Callable[[str], None]) -> None:
         """Poll forever. Raises RunError if a file stays unreadable, because it may hold a revocation."""
@@ -107,12 +107,12 @@ class TicketWatch:
             await asyncio.sleep(POLL_S if isinstance(self._run_dir, Path) else BUCKET_POLL_S)
             known = self._tickets
             self._lookups = 0
-            reading = await asyncio.to_thread(read_all, known)
-            self._has_failed = bool(reading.errors)
+            poll = await asyncio.to_thread(read_all, known)
+            self._has_failed = bool(poll.errors)
             if self._tickets is known:  # If not, a lookup has read something newer meanwhile.
-                self._apply(reading.tickets)
-            if reading.errors:
-                first_error, *_ = reading.errors.values()
+                self._apply(poll.tickets)
+            if poll.errors:
+                first_error, *_ = poll.errors.values()
                 is_away = await asyncio.to_thread(is_store_away, self._run_dir)
                 retry.record_failure(first_error, is_store_away=is_away)
             else:
@@ -133,14 +133,14 @@ class TicketWatch:
             self._apply(self._tickets | {site: ticket})
         return True
 
-    def _read_all(self, known: dict[str, SiteTicket]) -> _Reading:
+    def _read_all(self, known: dict[str, SiteTicket]) -> _Poll:
         """Read every ticket. The listing has the revocations, so a file that fails hides none of them."""
         now_s = time.time()
         try:
             listing = list_sites(self._run_dir)
         except OSError as error:
-            return _Reading({site: ticket.at(now_s) for site, ticket in known.items()}, {OWNER: error})
-        reading = _Reading({}, {})
+            return _Poll({site: ticket.at(now_s) for site, ticket in known.items()}, {OWNER: error})
+        poll = _Poll({}, {})
         for site in dict.fromkeys([*listing.sites, OWNER]):
             ticket = known.get(site)
             try:
@@ -149,10 +149,10 @@ class TicketWatch:
                 elif ticket is not None and ticket.digest in listing.revoked:
                     ticket = self._read_successor(ticket)
             except OSError as error:
-                reading.errors[site] = error
+                poll.errors[site] = error
             if ticket is not None:
-                reading.tickets[site] = ticket.unless_in(listing.revoked).at(now_s)
-        return reading
+                poll.tickets[site] = ticket.unless_in(listing.revoked).at(now_s)
+        return poll
 
     def _read_one(self, site: str, known: SiteTicket | None) -> SiteTicket | None:
         if site != OWNER:
