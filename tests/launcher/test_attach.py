@@ -196,7 +196,7 @@ def test_a_wrong_data_weight__is_refused_at_once(words: list[str], error: str, c
 @pytest.mark.parametrize(
     ("script", "advice"),
     [
-        (LOOP.format(before="", after=""), r"atoll.join\(.*learner.step\(.* at \S*train.py:7 "),
+        (LOOP.format(before="", after=""), r"atoll.join\(.*learner.step\(.* at \S*train.py:8 "),
         ("import optax, time\noptax.apply_updates(1.0, 1.0)\ntime.sleep(99)", r"atoll.jax.join\("),
         ("import tool", r"cannot attach to the training loop in \S*site-packages/tool.py"),
     ],
