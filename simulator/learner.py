@@ -98,6 +98,14 @@ class Agent(Protocol):
     def die(self) -> None: ...
 
 
+def _reader_for(spec: LearnerSpec, dataset_rows: int) -> SimReader:
+    reader = SimReader(dataset_rows, spec.rows, spec.batches_ahead)
+    reader.usage.is_private = spec.private
+    reader.usage.weight = spec.data_weight
+    reader.usage.is_uneven = spec.uneven
+    return reader
+
+
 class SimLearner:
     """One session of a learner, and the `Host` of its core during that session."""
 
@@ -112,12 +120,7 @@ class SimLearner:
         self.session = session
         self.body: SimulatedModel = world.make_body(world, session)
         spec = agent.spec
-        self.reader: SimReader = (
-            before.reader if before else SimReader(world.dataset_rows, spec.rows, spec.batches_ahead)
-        )
-        self.reader.usage.is_private = spec.private
-        self.reader.usage.weight = spec.data_weight
-        self.reader.usage.is_uneven = spec.uneven
+        self.reader: SimReader = before.reader if before else _reader_for(spec, world.dataset_rows)
         executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
         self._core: LearnerCore
         if before is None:
@@ -143,6 +146,7 @@ class SimLearner:
         self._copies = SimCopies(world, spec, self._chance, lambda: self.agent.when_awake(self._check_copies))
         self._busy = False
         self._agent_died = False
+        world.clock.call_after(WAKE_NS, self._wake)  # It begins with a wait for its parameters.
 
     @property
     def blocked(self) -> bool:

@@ -33,6 +33,7 @@ from simulator.specs import MS, S
 from simulator.standbys import OPERATOR_NS, SimStandbys
 from tests.simulation.checkers.healing import Healing
 from tests.simulation.checkers.spending import check_pause, check_spending
+from tests.simulation.checkers.waits import check_that_waits_end
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.random_plans import LOSSES, STAGES
@@ -123,6 +124,8 @@ class FaultWorld(World):
         if self.plan.outages_only:
             check_spending(self)
         self.coverage.ended(self)
+        if self.syncer.alive:
+            check_that_waits_end(self)
 
     # ------------------------------------------------------------ what chance may spoil
 

@@ -368,6 +368,11 @@ def test_checker__small_learners_that_stall_together_keep_their_stride() -> None
     run_plan(draw(1799472284))
 
 
+@pytest.mark.slow
+def test_checker__a_cancelled_upload_is_not_in_the_queue() -> None:
+    run_plan(draw(1078))
+
+
 def test_grace_of_the_last_slot__ends_when_the_strong_learner_has_trained_on() -> None:
     run_plan(draw(1799472076))
 

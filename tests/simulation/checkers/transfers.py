@@ -158,7 +158,9 @@ class Transfers:
             return
         size_bytes = world.wire_bytes(announce.fragment, announce.bits)
         transfer_ns = size_bytes / spec.up_bytes_per_s * 1e9  # the next one does not wait for an answer
-        waiting = agent.core.uploads.unsent_count + 1
+        queues = agent.core.uploads._queues
+        # A cancelled upload has left the link, even if the agent has yet to hear that.
+        waiting = 1 + max(len(each.waiting) + (each.sending is not None and each.sending.is_wanted) for each in queues)
         left = waiting - int(spec.step_ns / transfer_ns)
         most = LEFT_MAX + TOLERATED + (LET_IN if world.syncer.memory_bytes is not None else 0)
         assert left <= most, f"{agent.name}: {left} transfers will be left at the next boundary (R4)"

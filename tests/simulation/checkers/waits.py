@@ -4,13 +4,34 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from atoll.protocol.messages import Announce, SessionId
+from atoll.protocol.messages import Announce, RefusalKind, SessionId
+from atoll.storage.tape.records import MemberLine
+from atoll.storage.tape.states import MemberState
 from simulator.agent import SimAgent
+from simulator.specs import S
 
 if TYPE_CHECKING:
     from simulator.learner import SimLearner
     from tests.simulation.checkers.tape import Tape
     from tests.simulation.world import World
+
+LAST_WAIT_NS = 60 * S
+
+
+def check_that_waits_end(world: World) -> None:
+    """R9: when the run ends, its members and spares stop waiting. Only sites that are away wait for their timeout."""
+    last_moves = {line.session: line for line in world.records(MemberLine)}
+    present = {session for session, line in last_moves.items() if line.before != MemberState.AWAY}
+    agents = [agent for agent in world.agents.values() if agent.stream is not None]
+    connected = [agent for agent in agents if agent.session in present or agent.refusals[-1:] == [RefusalKind.SPARE]]
+    until_ns = world.clock.now_ns + LAST_WAIT_NS
+
+    def waiting() -> list[str]:
+        return [each.name for each in connected if each.alive and (each.learner is None or each.learner.alive)]
+
+    while waiting() and world.clock.now_ns < until_ns and world.clock.run_next():
+        pass
+    assert not waiting(), f"{waiting()} still wait after the end of the run (R9): {world.why_pending()}"
 
 
 class Waits:
