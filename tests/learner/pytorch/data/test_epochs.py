@@ -20,6 +20,7 @@ from tests.support.tapes import audit
 ROWS = 100
 BATCH = 4
 EPOCHS = 4
+INPUTS = torch.rand(ROWS, 4, generator=torch.Generator().manual_seed(0))
 SETTINGS = {"interval": 4, "fragments": 2}
 
 
@@ -30,7 +31,7 @@ class Script:
         self.model = nn.Linear(4, 4)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer, 1, 0.5)
-        self.loader = DataLoader(torch.rand(ROWS, 4), BATCH, shuffle=True)
+        self.loader = DataLoader(INPUTS, BATCH, shuffle=True)
         self.learner = atoll.join(self.model, self.optimizer, address, scheduler=self.scheduler, **join)
 
     def epoch(self) -> list[float]:
