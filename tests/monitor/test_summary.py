@@ -13,6 +13,7 @@ from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.counters import IntervalUnion, RecentLoss
 from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.totals import SlotMean
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.plan import Plan
@@ -310,3 +311,12 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
     said = [line for record in lines for line in console.feed(record)]
     assert "training begins with 1 learner" in said
     assert said[-1].startswith(" 50% done | 2 of 2 learners training | each in 0% of the merges")
+
+
+def test_lowest_fragment__is_the_first_of_equals__in_any_order_of_their_shares():
+    view = fold(tape())
+    view.participation.by_fragment = {0: SlotMean(), 1: SlotMean()}
+    for first, second in zip((0.1, 0.2, 0.3), (0.3, 0.2, 0.1), strict=True):
+        view.participation.by_fragment[0].add(first)
+        view.participation.by_fragment[1].add(second)
+    assert summarise(view)["participation"]["lowest_fragment"]["fragment"] == 0

@@ -89,8 +89,9 @@ def participation(run: Run) -> dict[str, Any]:
 
 
 def _lowest_mean(label: str, shares_by_key: dict[Any, list[float]]) -> dict[str, Any]:
-    value, key = min((sum(shares) / len(shares), key) for key, shares in shares_by_key.items())
-    return {label: key, "value": value}
+    means = {key: sum(shares) / len(shares) for key, shares in shares_by_key.items()}
+    lowest = min(sorted(means), key=lambda key: round(means[key], 9))
+    return {label: lowest, "value": means[lowest]}
 
 
 def _train_loss(run: Run) -> float:

@@ -132,14 +132,19 @@ def participation(view: RunView) -> dict[str, Any]:
     """
     by_fragment = {fragment: share.mean for fragment, share in view.participation.by_fragment.items()}
     by_learner = {name: share.mean for name, share in sorted(view.participation.by_learner.items())}
-    fragment = min(by_fragment, key=lambda fragment: (by_fragment[fragment], fragment), default=None)
-    learner = min(by_learner, key=lambda name: (by_learner[name], name), default=None)
+    fragment = _lowest_of(by_fragment)
+    learner = _lowest_of(by_learner)
     return {
         "mean": view.participation.overall.mean,
         "lowest_fragment": {"fragment": fragment, "value": None if fragment is None else by_fragment[fragment]},
         "lowest_learner": {"learner": learner, "value": None if learner is None else by_learner[learner]},
         "learners": by_learner,
     }
+
+
+def _lowest_of[Key: (int, str)](means: dict[Key, float]) -> Key | None:
+    # Equal means differ in their last bits if their terms came in another order.
+    return min(means, key=lambda key: (round(means[key], 9), key), default=None)
 
 
 def _session_ends(view: RunView) -> list[SessionEndLine]:
