@@ -23,9 +23,11 @@ from atoll.storage.directory.site_tickets import (
     SiteTicket,
     TicketState,
     issued_digests,
+    list_sites,
     owner_ticket,
     read_site_file,
     revoke_site_ticket,
+    revoke_tokens,
 )
 
 
@@ -77,6 +79,8 @@ def add(options: Add) -> int:
     if site in tickets and tickets[site].state == TicketState.VALID:
         _extend(options, tickets[site], expires_s)
         return 0
+    if site in tickets:
+        _warn_if_token_is_unknown(run, tickets[site])
     ticket = issue_ticket(run, site, read_only=options.read_only, expires_s=expires_s)
     print(
         f"send this ticket to {site} privately; on each machine there, set {JOIN} to it or to its file",
@@ -147,13 +151,23 @@ def revoke(options: Revoke) -> int:
     if options.key:
         raise ConfigError(f"--key is for the whole run, not for site {site[:40]!r}; use it with the site {OWNER}")
     ticket = read_site_file(run, site)
-    if ticket is None:
+    if ticket is not None:
+        revoke_site_ticket(run, ticket)
+        _warn_if_token_is_unknown(run, ticket)
+    elif site in list_sites(run).issued:  # Its file may come back.
+        revoke_tokens(run, site)
+    else:
         raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")
-    revoke_site_ticket(run, ticket)
     print(f"the ticket of site {site} is revoked")
-    if not ticket.digest and not issued_digests(run, site):
-        warn(f"its file was damaged, so a restored copy would be valid; to rule that out, revoke {OWNER} with --key")
     return 0
+
+
+def _warn_if_token_is_unknown(run: Location, ticket: SiteTicket) -> None:
+    if not ticket.digest and not issued_digests(run, ticket.site):
+        warn(
+            f"the file of site {ticket.site} was damaged, so a restored copy would be valid; to rule that out, delete "
+            "your copies of it"
+        )
 
 
 def _revoke_owner(run: Location, *, key: bool) -> None:

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from atoll.common.files.bucket import Location, local_folder
 from atoll.errors import RunError
-from atoll.protocol.sites import site_token
+from atoll.protocol.sites import OWNER, site_token
 from atoll.protocol.ticket import Ticket
 from atoll.protocol.tls import Tls
 from atoll.storage.directory.process_registry import LAUNCHER, living_pids
@@ -24,13 +24,10 @@ from atoll.storage.directory.site_tickets import (
     digest_of,
     list_sites,
     mark_issued,
-    mark_revoked,
-    owner_ticket,
-    read_site_file,
     read_site_tickets,
-    revoke_site_ticket,
+    remove_site,
+    revoke_all_tickets,
     revoke_tokens,
-    site_file,
     write_site_ticket,
 )
 from atoll.storage.tape.files import check_schema, is_written
@@ -68,8 +65,7 @@ def issue_ticket(run: Location, site: str, *, read_only: bool, expires_s: float)
     if len(tickets.keys() - {site}) >= SITES_MAX:
         raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
     replaced = tickets.get(site)
-    if replaced is not None:  # Otherwise a late write could bring it back.
-        revoke_tokens(run, replaced)
+    revoke_tokens(run, site, "" if replaced is None else replaced.digest)  # A late write could bring them back.
     salt = secrets.token_hex(16)
     token = _token_of(site, salt, run_ticket)
     stored = SiteTicket(site, digest_of(token), read_only, expires_s, TicketState.VALID, time.time(), salt)
@@ -102,29 +98,23 @@ def local_token(run: Location) -> Iterator[str]:
     prefix = f"local-{zlib.crc32(os.fsencode(place)):08x}-"
     for name in list_sites(run).sites:
         if name.startswith(prefix):  # An earlier `atoll run` was killed here.
-            _remove_local_ticket(run, name)
+            remove_site(run, name)
     name = prefix + secrets.token_hex(4)
     token = f"{name}/{secrets.token_hex(SECRET_BYTES)}"
+    mark_issued(run, name, digest_of(token))
     write_site_ticket(run, SiteTicket(name, digest_of(token), False, 0.0, TicketState.VALID, time.time()))
     try:
         yield token
     finally:
         with suppress(OSError):  # The next start here revokes it.
-            _remove_local_ticket(run, name)
-
-
-def _remove_local_ticket(run: Location, name: str) -> None:
-    ticket = read_site_file(run, name)
-    if ticket is not None and ticket.digest:
-        mark_revoked(run, ticket.digest)
-    site_file(run, name).unlink(missing_ok=True)
+            remove_site(run, name)
 
 
 def replace_owner_ticket(run: Location, *, key: bool) -> None:
     """Give the owner a new token. With `key`, also replace the certificate, and revoke all tickets that trust it."""
     run_ticket = present_ticket(run)
     if run_ticket.certificate and not key:  # The run's shards keep their token, which follows from the key.
-        revoke_tokens(run, owner_ticket(digest_of(run_ticket.token)))
+        revoke_tokens(run, OWNER, digest_of(run_ticket.token))
         publish_ticket(run, run_ticket)
         return
     secret = "key" if run_ticket.certificate else "token"
@@ -134,10 +124,9 @@ def replace_owner_ticket(run: Location, *, key: bool) -> None:
     if last_term is None:
         raise RunError(f"the run's syncer and shards use its {secret}; first pause the run: atoll pause {run}")
     with RunDir(run, run_ticket.run_id).holding_term(last_term):  # Waiting syncers then load the new ticket.
-        revoke_tokens(run, owner_ticket(digest_of(run_ticket.token)))
+        revoke_tokens(run, OWNER, digest_of(run_ticket.token))
         if key:
-            for ticket in read_site_tickets(run, time.time()):
-                revoke_site_ticket(run, ticket)
+            revoke_all_tickets(run)
         tls = Tls()
         if run_ticket.certificate:
             revoke_key(run, run_ticket)

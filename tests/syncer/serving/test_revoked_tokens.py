@@ -4,7 +4,7 @@ import asyncio
 import errno
 import os
 import random
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import combinations
 from unittest.mock import AsyncMock, Mock, patch
@@ -180,9 +180,10 @@ class RandomOwner:
 
     def act(self) -> str:
         for path in (self._run / TICKET_FILE, self._run / KEY_FILE, self._run / "sites/berlin.json"):
-            self._writes[path, path.read_bytes()] = None
+            with suppress(FileNotFoundError):
+                self._writes[path, path.read_bytes()] = None
         commands = self.add_site, self.revoke_site, self.revoke_owner, self.revoke_key, self.restart_syncer
-        action = self._random.choice([*commands, self.damage_file, *[self.write_late] * 4])
+        action = self._random.choice([*commands, self.damage_file, self.lose_file, *[self.write_late] * 4])
         action()
         self.gate.poll()
         return action.__name__
@@ -210,6 +211,9 @@ class RandomOwner:
 
     def damage_file(self) -> None:
         write_atomic(self._run / "sites/berlin.json", b"damaged")
+
+    def lose_file(self) -> None:
+        (self._run / "sites/berlin.json").unlink(missing_ok=True)
 
     def write_late(self) -> None:
         write_atomic(*self._random.choice(list(self._writes)))
@@ -292,6 +296,26 @@ def test_the_token_of_a_killed_launcher__is_revoked_without_a_new_key(store: Loc
                 pass
         site_tickets.write_site_ticket(store, stored)
         assert start_syncer(store).answer(token) is grpc.StatusCode.PERMISSION_DENIED
+
+
+def test_the_token_of_local_scripts__ends_even_if_its_file_is_damaged(store: Location) -> None:
+    with local_token(store) as token:
+        [stored] = tickets_of(store).values()
+        write_atomic(site_tickets.site_file(store, stored.site), b"damaged")
+    assert not site_tickets.issued_digests(store, stored.site)
+    site_tickets.write_site_ticket(store, stored)
+    assert start_syncer(store).answer(token) is grpc.StatusCode.PERMISSION_DENIED
+
+
+def test_the_digest_of_the_owners_token__is_hidden_from_other_users(run) -> None:
+    assert (run / "sites/owner.issued").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("command", ["add", "revoke"])
+def test_a_damaged_ticket_of_version_0_12__cannot_be_revoked__and_gets_a_warning(store, command: str, capsys) -> None:
+    write_atomic(site_tickets.site_file(store, "berlin"), b"damaged")
+    assert main(["ticket", command, str(store), "berlin"]) == 0
+    assert "a restored copy would be valid" in capsys.readouterr().err
 
 
 def test_a_ticket_that_version_0_12_has_revoked__stays_revoked__also_after_its_replacement(tmp_path) -> None:

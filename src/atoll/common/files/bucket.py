@@ -202,7 +202,7 @@ class BucketPath:
 
     # ------------------------------------------------------------ writing
 
-    def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
+    def mkdir(self, mode: int = 0o777, parents: bool = False, exist_ok: bool = False) -> None:
         """Do nothing: a prefix exists once it has an object."""
 
     def put(self, data: bytes) -> None:
@@ -413,10 +413,10 @@ def is_present(path: Location) -> bool:
     return path.exists() if isinstance(path, BucketPath) else _mode_of(path) != ABSENT_MODE
 
 
-def make_folder(path: Location, *, parents: bool = False) -> None:
+def make_folder(path: Location, *, parents: bool = False, private: bool = False) -> None:
     """Like `path.mkdir(exist_ok=True)`, which takes a folder that the store fails to read for a file."""
     try:
-        path.mkdir(parents=parents, exist_ok=True)
+        path.mkdir(0o700 if private else 0o777, parents=parents, exist_ok=True)
     except FileExistsError:
         if not has_folder(path):
             raise

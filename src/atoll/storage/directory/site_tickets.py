@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from atoll.common.files.atomic_files import sync_directory, write_atomic
+from atoll.common.files.atomic_files import remove_tree, sync_directory, write_atomic
 from atoll.common.files.bucket import Location, has_file, has_folder, make_folder
 from atoll.common.files.store_errors import read_start
 from atoll.common.limits import SITE_PATTERN, Word
@@ -103,7 +103,7 @@ def is_revoked(run_dir: Location, digest: str) -> bool:
 def mark_issued(run_dir: Location, site: str, digest: str) -> None:
     """Record for good that a site gets the token with this digest."""
     folder = _issued_folder(run_dir, site)
-    make_folder(folder, parents=True)
+    make_folder(folder, parents=True, private=site == OWNER)  # The owner may have chosen a token that can be guessed.
     write_atomic(folder / digest, b"")
     sync_directory(run_dir / SITES_FOLDER)
 
@@ -119,20 +119,36 @@ def _issued_folder(run_dir: Location, site: str) -> Location:
     return run_dir / SITES_FOLDER / f"{site}{ISSUED_SUFFIX}"
 
 
-def revoke_tokens(run_dir: Location, ticket: SiteTicket) -> None:
-    """Revoke this ticket's token for good, and all others that its site has got."""
-    if ticket.digest:  # A damaged file has none.
-        mark_revoked(run_dir, ticket.digest)
-    for digest in issued_digests(run_dir, ticket.site):
+def revoke_tokens(run_dir: Location, site: str, present_digest: str = "") -> None:
+    """Revoke a site's present token for good, if it is known, and all others that the site has got."""
+    if present_digest:
+        mark_revoked(run_dir, present_digest)
+    for digest in issued_digests(run_dir, site):
         if not is_revoked(run_dir, digest):
             mark_revoked(run_dir, digest)
 
 
 def revoke_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
     """Revoke a site's tickets for good."""
-    revoke_tokens(run_dir, ticket)
+    revoke_tokens(run_dir, ticket.site, ticket.digest)
     # A syncer of Atoll 0.12 may still be running, and reads only the site's own file.
     write_site_ticket(run_dir, replace(ticket, state=TicketState.REVOKED))
+
+
+def revoke_all_tickets(run_dir: Location) -> None:
+    """Revoke every token of the owner and of all sites for good."""
+    for ticket in read_site_tickets(run_dir, time.time()):
+        revoke_site_ticket(run_dir, ticket)
+    for site in list_sites(run_dir).issued:
+        revoke_tokens(run_dir, site)
+
+
+def remove_site(run_dir: Location, site: str) -> None:
+    """Revoke a site's tickets for good, and remove all its other files."""
+    ticket = read_site_file(run_dir, site)
+    revoke_tokens(run_dir, site, "" if ticket is None else ticket.digest)
+    remove_tree(_issued_folder(run_dir, site))
+    site_file(run_dir, site).unlink(missing_ok=True)
 
 
 def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
@@ -153,6 +169,8 @@ class SiteListing(NamedTuple):
     """The sites that have a file, sorted."""
     revoked: frozenset[str]
     """The digests of all revoked secrets."""
+    issued: list[str]
+    """The sites that have ever got a token, even if their file is lost."""
 
 
 def list_sites(run_dir: Location) -> SiteListing:
@@ -164,7 +182,8 @@ def list_sites(run_dir: Location) -> SiteListing:
         names = []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
     revoked = frozenset(name.removesuffix(REVOKED_SUFFIX) for name in names if name.endswith(REVOKED_SUFFIX))
-    return SiteListing(sites[:SITES_MAX], revoked)
+    issued = [name.removesuffix(ISSUED_SUFFIX) for name in names if name.endswith(ISSUED_SUFFIX)]
+    return SiteListing(sites[:SITES_MAX], revoked, issued)
 
 
 def read_site_file(run_dir: Location, site: str) -> SiteTicket | None:
