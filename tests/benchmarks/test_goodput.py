@@ -79,7 +79,8 @@ def test_a_crowd_goes_as_the_same_learners_in_a_virtual_world(quorum: int) -> No
     specs = [LearnerSpec(name=f"l{i}", step_ns=int(1000 * MS / v), jitter=0.173) for i, v in enumerate(UNEQUAL)]
     world = World(seed=1, learners=specs, steps=100, fragments=24, interval=24, quorum=quorum)
     world.run()
-    lines = [line for line in world.records(ClosedLine) if 15 < line.slot <= 100]
+    # A learner's last step can span two slots, and is kept for the final round, which a crowd does not have.
+    lines = [line for line in world.records(ClosedLine) if 15 < line.slot <= 98]
     pace = (len(lines) - 1) / ((lines[-1].now_ns - lines[0].now_ns) / 1e9)
     participation = np.mean([len(line.participants) / line.ready for line in lines])
 
