@@ -388,6 +388,12 @@ class SimSyncer:
     def _run_over(self) -> None:
         self.over = True
 
+    def exit(self) -> None:
+        """End the process after the run's end, which cuts off the learners that are still there."""
+        self.alive = False
+        for stream, peer in (self.streams | self._closing).items():
+            peer.syncer_died(stream)
+
     # ------------------------------------------------------------ called by the network
 
     def stream_opened(self, stream: int, agent: Peer, hello: Hello) -> None:

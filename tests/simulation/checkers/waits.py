@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from atoll.learner.machine.offline import RETURN_TIMEOUTS
 from atoll.protocol.messages import Announce, RefusalKind, SessionId
 from atoll.storage.tape.records import MemberLine
 from atoll.storage.tape.states import MemberState
@@ -24,11 +25,13 @@ def check_that_waits_end(world: World) -> None:
     present = {session for session, line in last_moves.items() if line.before != MemberState.AWAY}
     agents = [agent for agent in world.agents.values() if agent.stream is not None]
     connected = [agent for agent in agents if agent.session in present or agent.refusals[-1:] == [RefusalKind.SPARE]]
-    until_ns = world.clock.now_ns + LAST_WAIT_NS
+    until_ns = world.clock.now_ns + LAST_WAIT_NS + RETURN_TIMEOUTS * world.config.liveness_timeout_ns
 
     def waiting() -> list[str]:
         return [each.name for each in connected if each.alive and (each.learner is None or each.learner.alive)]
 
+    if waiting():
+        world.syncer.exit()
     while waiting() and world.clock.now_ns < until_ns and world.clock.run_next():
         pass
     assert not waiting(), f"{waiting()} still wait after the end of the run (R9): {world.why_pending()}"
