@@ -142,9 +142,9 @@ def participation(view: RunView) -> dict[str, Any]:
     }
 
 
-def _lowest_of[Key: (int, str)](means: dict[Key, float]) -> Key | None:
+def _lowest_of[Key: (int, str)](means: dict[Key, float | None]) -> Key | None:
     # Equal means differ in their last bits if their terms came in another order.
-    return min(means, key=lambda key: (round(means[key], 9), key), default=None)
+    return min(means, key=lambda key: (round(means[key] or 0.0, 9), key), default=None)
 
 
 def _session_ends(view: RunView) -> list[SessionEndLine]:
