@@ -101,7 +101,7 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
     wait_for(lambda: len(merges(run)) > before + 3, "merges without that site")
     assert (sessions(run, "a@good"), "offline" in stays.errors) == (1, False)
     assert "first pause the run" in ticket("revoke", "owner", "--key", status=2)
-    files = [*run.glob("sites/*.json"), *run.glob("tape/*")]
+    files = [*filter(Path.is_file, run.glob("sites/**/*")), *run.glob("tape/*")]
     assert not any(access_to(good).token.encode() in file.read_bytes() for file in files)
 
 
